@@ -227,7 +227,9 @@ fn reboot(world: &mut World, task: TaskId) {
     let of_task = format!("dir {}/tasks/{id} ", world.config.exec_root.display());
     for (shim, _) in super::processes().iter().filter(|(_, args)| args.contains(&of_task)) {
         let shim = nix::unistd::Pid::from_raw(*shim);
-        nix::sys::signal::kill(shim, nix::sys::signal::Signal::SIGKILL).unwrap();
+        let killed = nix::sys::signal::kill(shim, nix::sys::signal::Signal::SIGKILL);
+        // That of a container that has ended leaves by itself.
+        assert!(matches!(killed, Ok(()) | Err(nix::errno::Errno::ESRCH)), "{killed:?}");
     }
     let runc = world.config.exec_root.join("runc");
     let root = world.config.exec_root.join(format!("tasks/{id}/rootfs"));
@@ -258,9 +260,10 @@ fn after_a_reboot_everything_is_parts() {
 #[test]
 fn what_went_down_with_its_machine_has_not_ended() {
     let mut world = World::new();
-    let inputs = world.shell("trap 'exit 0' TERM; while :; do sleep 0.05; done");
-    for (down, after) in [(true, false), (false, true)] {
+    let inputs = world.shell("trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done");
+    for (round, down, after) in [(1, true, false), (2, false, true)] {
         world.launch(task(1), &inputs).unwrap();
+        until("the trap", || world.log(task(1)).matches("ready").count() == round);
         if down {
             world.runtime().go_down(task(1)).unwrap();
         } else {
