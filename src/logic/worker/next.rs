@@ -63,6 +63,8 @@ fn wanted_step(machine: &Machine, now: Time, applied: u64) -> Step {
         | (Host::Cleaned, Wanted::Ready) => Step::Idle,
         (Host::Empty | Host::Parts, Wanted::Ready | Wanted::Running)
         | (Host::Cleaned, Wanted::Running) => Step::Act(Doing::Prepare),
+        // It may have run until its machine went down: its log and its volumes stay with its history.
+        (Host::Parts | Host::Made, Wanted::Stopped) if machine.rebooted => Step::Act(Doing::Clean),
         // What never ran has no log to keep.
         (Host::Parts | Host::Made, Wanted::Stopped)
         | (Host::Parts | Host::Made | Host::Ended | Host::Cleaned, Wanted::Gone) => {

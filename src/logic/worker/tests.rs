@@ -466,7 +466,8 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adopt, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, offline, once, policy, ports, removed, retries, stop
+    adopt, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, offline, once, policy, ports, removed, replaced,
+    retries, stop
 }
 
 #[test]
