@@ -28,6 +28,7 @@ use crate::logic::worker::io::{Action, Exit, Outcome, Prepare, Record};
 use crate::logic::worker::shim_grace;
 use crate::model::image_ref::Reference;
 use crate::model::node::NodeDescription;
+use crate::model::service::RestartCondition;
 
 /// The host parts that actions need.
 #[derive(Debug)]
@@ -114,7 +115,8 @@ impl Steps {
         let Work { action, mut record, lease } = work;
         // What is never started twice is known to have begun before it does.
         if matches!(action, Action::Start { .. })
-            && let Some(record) = record.take()
+            && let Some(record) =
+                record.take_if(|it| it.task.spec.restart.condition == RestartCondition::None)
             && let Err(failed) = self.remember(task, *record)
         {
             return Performed::Ended(failed.into());
