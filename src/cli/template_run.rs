@@ -91,7 +91,13 @@ impl Scope {
             let (first, arguments) = terms.split_first().ok_or_else(|| failed(pipe, "empty"))?;
             let mut values = Vec::new();
             for term in arguments {
-                values.push(self.term(pipe, term, dot)?.unwrap_or_default());
+                let value = self.term(pipe, term, dot)?.unwrap_or_default();
+                let decides = if value.truth() { "or" } else { "and" };
+                values.push(value);
+                // As in Go since 1.18: what follows may be a field of something that is not there.
+                if matches!(first, Term::Function(name) if name == decides) {
+                    break;
+                }
             }
             if let Some(value) = last.take() {
                 values.push(value.unwrap_or_default());

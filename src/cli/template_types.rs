@@ -427,6 +427,11 @@ mod tests {
             let (text, told) = (format!("{{{{{at}}}}}"), error(at, why));
             check("Service", &service, &[(text.as_str(), told.as_str())]);
         }
+        let guarded = [
+            ("{{if and .UpdateStatus .UpdateStatus.State}}a{{else}}b{{end}}", "b"),
+            ("{{or (not .UpdateStatus) .UpdateStatus.State}}", "true"),
+        ];
+        check("Service", &service, &guarded);
         let node = json!({"Status": {"State": "ready"}, "ManagerStatus": {"Addr": "a"}});
         let leader = error(".Status.Leader", "can't evaluate field Leader");
         check(
