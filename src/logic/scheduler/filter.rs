@@ -139,7 +139,10 @@ fn platform_fits(node: &Node, task: &TaskSpec) -> bool {
 /// Every device is listed by the node, as are folders that hold some.
 #[must_use]
 pub fn devices_there(node: &Node, task: &TaskSpec) -> bool {
-    let there = |wanted: &str| node.description.devices.iter().any(|listed| listed == wanted);
-    let wanted = task.container.devices.iter();
-    wanted.map(|device| device.path_on_host.trim_end_matches('/')).all(there)
+    fn parts(path: &str) -> impl Iterator<Item = &str> {
+        path.split('/').filter(|part| !matches!(*part, "" | "."))
+    }
+    let listed = &node.description.devices;
+    let there = |wanted: &str| listed.iter().any(|it| parts(it).eq(parts(wanted)));
+    task.container.devices.iter().all(|device| there(&device.path_on_host))
 }

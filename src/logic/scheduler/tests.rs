@@ -197,7 +197,8 @@ fn a_node_without_the_device_is_refused() {
         (with_devices, |task| devices(task, &["/dev/ttyUSB0/"]), None),
         (with_devices, |task| devices(task, &["/dev/ttyUSB1"]), missing),
         (with_devices, |task| devices(task, &["/dev/ttyUSB01"]), missing),
-        // All of them are to be there; a folder that is listed covers what is in it.
+        (with_devices, |task| devices(task, &["/dev/.//ttyUSB0"]), None),
+        // All of them are to be there, be it a device or a folder.
         (with_devices, |task| devices(task, &["/dev/ttyUSB0", "/dev/bus/usb/001/004"]), None),
         (with_devices, |task| devices(task, &["/dev/bus/usb/"]), None),
         (with_devices, |task| devices(task, &["/dev/ttyUSB0", "/dev/bus2/usb"]), missing),
