@@ -227,7 +227,7 @@ impl Brain {
     fn deadline(&self) -> Option<Time> {
         let manager = self.node.seat.as_ref().and_then(|seat| seat.manager.deadline());
         let lead = self.lead.as_ref().and_then(|lead| lead.deadline(self.clock.now().mono));
-        let stop = self.stopping.map(|(by, _)| by);
+        let stop = self.stopping.map(|(by, _)| self.next_session_by().unwrap_or(by).min(by));
         let (worker, again) = (self.node.worker.deadline(), self.waiting.deadline());
         let (gossip, lock) = (self.gossip.deadline(), self.lock.deadline());
         let all = [manager, worker, lead, again, stop, gossip, lock, self.keep_known_at];

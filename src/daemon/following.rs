@@ -342,6 +342,12 @@ impl Brain {
         self.to_manager.push_back(crate::logic::manager::io::Input::Stopping);
     }
 
+    /// Until when a node that goes for good or for long still waits for a session to say so in.
+    pub(super) fn next_session_by(&self) -> Option<Time> {
+        let lost = self.own.lost.filter(|_| self.goes_down || self.leaves)?;
+        Some(lost + SESSION_SOON).filter(|by| self.clock.now().mono < *by)
+    }
+
     /// Whether everything is said that is to be said before the daemon stops: the leadership is
     /// handed over, and the leader knows that this node comes back, goes down, or leaves. `led`: this
     /// manager led when the stop began.
@@ -355,9 +361,7 @@ impl Brain {
         let Some((number, outbox)) = self.own.session.take() else {
             // Who led until now waits for its session with the next leader, and who goes for good or for long, for
             // the next one after that which it has just lost.
-            let goes = self.goes_down || self.leaves;
-            let lost = self.own.lost.filter(|_| goes);
-            return !(led || lost.is_some_and(|at| self.clock.now().mono.since(at) < SESSION_SOON));
+            return !led && self.next_session_by().is_none();
         };
         self.node.links.part();
         let word = if self.goes_down || self.leaves { Message::GoingDown } else { Message::Ending };

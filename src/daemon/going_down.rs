@@ -2,8 +2,8 @@
 //! their grace, all within [`DOWN_MAX`].
 //!
 //! It comes after the leader was told, which holds the node for Down by then and has begun to
-//! replace its tasks. Nothing is reported and nothing recorded: to whoever starts the daemon again it
-//! is as after a power cut, but that the containers could end as they like to.
+//! replace its tasks. Nothing is reported, and a mark by each task says that its end does not count: to whoever
+//! starts the daemon again it is as after a power cut, but that the containers could end as they like to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
