@@ -40,19 +40,20 @@ impl Servers {
         Self { file, all: Vec::new(), read_at: None, first: 0, chosen: BTreeMap::new() }
     }
 
-    /// The server for the try with this number, of those that a service has chosen, if it has. Of the
+    /// The server to ask first, or `after` one that failed; of those that a service has chosen, if it has. Of the
     /// host's, `own` is never one.
     pub(super) fn get(
         &mut self,
         chosen: &[Ipv4Addr],
-        tries: usize,
+        after: Option<SocketAddr>,
         own: Ipv4Addr,
         now: u64,
     ) -> SocketAddr {
         if !chosen.is_empty() {
             let first = self.chosen.get(chosen).filter(|(_, until)| *until > now);
             let first = first.map_or(0, |(at, _)| *at);
-            return (chosen[(first + tries) % chosen.len()], PORT).into();
+            let all: Vec<SocketAddr> = chosen.iter().map(|ip| (*ip, PORT).into()).collect();
+            return in_turn(&all, first, after);
         }
         if self.read_at.is_none_or(|at| now - at > FRESH_US) {
             use std::io::Read as _;
@@ -68,7 +69,7 @@ impl Servers {
             }
             self.read_at = Some(now);
         }
-        self.all[(self.first + tries) % self.all.len()]
+        in_turn(&self.all, self.first, after)
     }
 
     /// It answered: it is the first of its list to be asked from now on.
@@ -85,6 +86,14 @@ impl Servers {
             }
         }
     }
+}
+
+/// A question goes round by itself: answers to others move `first` meanwhile.
+fn in_turn(all: &[SocketAddr], first: usize, after: Option<SocketAddr>) -> SocketAddr {
+    // One that is named twice does not follow itself.
+    let failed = all.iter().rposition(|it| Some(*it) == after);
+    let round = all.iter().cycle().skip(failed.map_or(first, |at| at + 1)).take(all.len());
+    round.copied().find(|it| Some(*it) != after).unwrap_or(all[0])
 }
 
 /// The servers of a `resolv.conf`; Docker's choice where there is none. A host asks servers on its
@@ -120,13 +129,18 @@ mod tests {
     fn of_chosen_servers_the_one_that_answered_is_asked_first() {
         let mut servers = Servers::new(PathBuf::new());
         let chosen = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
-        let asked = |servers: &mut Servers, tries, now| {
-            let server = servers.get(&chosen, tries, Ipv4Addr::UNSPECIFIED, now);
+        let asked = |servers: &mut Servers, after: Option<usize>, now| {
+            let after = after.map(|at| (chosen[at], PORT).into());
+            let server = servers.get(&chosen, after, Ipv4Addr::UNSPECIFIED, now);
             chosen.iter().position(|it| server.ip() == IpAddr::V4(*it))
         };
-        assert_eq!([0, 1, 2].map(|tries| asked(&mut servers, tries, 0)), [0, 1, 0].map(Some));
+        assert_eq!(
+            [None, Some(0), Some(1)].map(|after| asked(&mut servers, after, 0)),
+            [0, 1, 0].map(Some)
+        );
         servers.answered(&chosen, (chosen[1], PORT).into(), 0);
-        assert_eq!(asked(&mut servers, 0, CHOSEN_US - 1), Some(1));
-        assert_eq!(asked(&mut servers, 0, CHOSEN_US), Some(0), "it may be back");
+        assert_eq!(asked(&mut servers, Some(0), 0), Some(1), "a question that was under way");
+        assert_eq!(asked(&mut servers, None, CHOSEN_US - 1), Some(1));
+        assert_eq!(asked(&mut servers, None, CHOSEN_US), Some(0), "it may be back");
     }
 }

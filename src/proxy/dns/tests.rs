@@ -36,7 +36,7 @@ fn engine() -> Engine {
     std::fs::write(&conf, "nameserver 127.0.0.9").unwrap();
     engine.dns = Dns::new(conf.clone());
     // It is read once, and not again while no time passes.
-    engine.dns.servers.get(&[], 0, Ipv4Addr::UNSPECIFIED, 0);
+    engine.dns.servers.get(&[], None, Ipv4Addr::UNSPECIFIED, 0);
     std::fs::remove_file(conf).unwrap();
     engine
 }

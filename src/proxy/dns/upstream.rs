@@ -127,7 +127,8 @@ impl Engine {
             if ask.tries >= TRIES_MAX {
                 return self.dns_end(key, None);
             }
-            ask.server = self.dns.servers.get(&ask.asked.servers, ask.tries, own, now);
+            let failed = (ask.tries > 0).then_some(ask.server);
+            ask.server = self.dns.servers.get(&ask.asked.servers, failed, own, now);
             ask.tries += 1;
             (ask.input, ask.sent, ask.socket) = (Vec::new(), false, None);
             match begin(ask) {
