@@ -25,6 +25,9 @@ use crate::model::service::Protocol;
 /// Where proxies listen for proxies, TCP.
 pub const PORT: u16 = 7_947;
 
+/// Where a proxy takes what tasks send to the cluster's own networks, at the gateway's address; TCP and UDP.
+pub const MESH_PORT: u16 = 7_948;
+
 /// Kind and length.
 pub const HEAD_BYTES: usize = 3;
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::hop;
 use super::image_ref::Reference;
 use super::route::{LISTENERS_MAX, Source};
 use super::service::{
@@ -260,6 +261,12 @@ fn check_reach(port: &Port) -> Result<(), BadSpec> {
     let odd = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
     if link.len() > LINK_BYTES_MAX || link.contains(odd) || matches!(link.as_str(), "." | "..") {
         return refuse(format!("EndpointSpec: \"{link}\" is not the name of an interface"));
+    }
+    if matches!((port.published, port.protocol), (hop::PORT, Protocol::Tcp) | (hop::MESH_PORT, _)) {
+        return refuse(format!(
+            "EndpointSpec: port '{}' is already in use by the routing mesh; publish another one",
+            port.published
+        ));
     }
     let has_header = matches!(port.source, Source::ProxyV1 | Source::ProxyV2);
     if has_header && port.protocol != Protocol::Tcp {

@@ -19,8 +19,9 @@ use nix::sys::socket::{
     getpeername, getsockname, recv, recvmsg, sendto, setsockopt, socket, sockopt,
 };
 
-use crate::host::net::{MESH_PORT, Names};
+use crate::host::net::Names;
 use crate::host::netlink::held;
+use crate::model::hop::MESH_PORT;
 use crate::model::route::ListenKey;
 use crate::model::service::Protocol;
 use crate::proxy::dns;

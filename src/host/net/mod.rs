@@ -45,7 +45,7 @@ pub use files::{
     NAMESERVERS_DEFAULT, RESOLVED_FILE, Resolver, only_loopback_servers, render_hosts,
     render_resolv_conf,
 };
-pub use names::{DATA_ROOT_DEFAULT, MESH_PORT, Names};
+pub use names::{DATA_ROOT_DEFAULT, Names};
 pub use netns::{NetnsError, enter_or_create, unpin};
 pub use nft::NftError;
 pub use reach::reached;

@@ -22,9 +22,6 @@ const TASK_CHARS: usize = 9;
 /// Block of link-local addresses that clouds use for themselves (169.254.169.254).
 const CLOUD_BLOCK: u8 = 169;
 
-/// Where the proxy takes what tasks send to the cluster's own networks, at the gateway's address.
-pub const MESH_PORT: u16 = 7948;
-
 /// The names of one daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {

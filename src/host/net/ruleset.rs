@@ -21,7 +21,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::names::{MESH_PORT, Names};
+use super::names::Names;
+use crate::model::hop::MESH_PORT;
 use crate::model::network::{Reach, Subnet};
 
 /// All that the table depends on.

@@ -92,6 +92,10 @@ fn a_port_that_is_taken_is_told_with_its_owner() {
                 format!("port '80' is already in use by service 'web' ({id}) as an ingress port");
             assert!(error.contains(&wanted), "{port}: {error}");
         }
+        for port in ["7947:80", "7948:80/udp"] {
+            let error = docker.fails(&created(&["other", "-p", port, "x/web:1"]));
+            assert!(error.contains("is already in use by the routing mesh"), "{port}: {error}");
+        }
         docker.ok(&created(&["udp", "-p", "80:80/udp", "x/web:1"]));
         docker.ok(&created(&["range", "-p", "8000-8002:80", "x/web:1"]));
         let ports = "{{range .Endpoint.Ports}}{{.PublishedPort}}>{{.TargetPort}} {{end}}";

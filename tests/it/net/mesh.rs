@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use skep::base::id::NodeId;
 use skep::host::dataplane::{Dataplane, DataplaneConfig};
-use skep::host::net::MESH_PORT;
+use skep::model::hop::MESH_PORT;
 use skep::model::route::{Backend, ListenKey, Listener, OverlayRoute, RouteTable, SHUT, Source};
 use skep::model::service::{Protocol, PublishMode};
 
@@ -180,9 +180,13 @@ fn services_answer_on_their_own_networks_only() {
             ];
             for (to, port) in not_for_it {
                 // Nobody takes the call and drops it later: what waits for a port would be fooled.
-                let began = Instant::now();
-                assert_eq!(refusal(to, port), ErrorKind::ConnectionRefused, "{to}:{port}");
-                assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+                // No timer is waited for, which every try would show; a busy machine slows some.
+                let at_once = (0..10).any(|_| {
+                    let began = Instant::now();
+                    assert_eq!(refusal(to, port), ErrorKind::ConnectionRefused, "{to}:{port}");
+                    began.elapsed() < Duration::from_millis(200)
+                });
+                assert!(at_once, "{to}:{port}");
             }
             for (to, port) in [(address(1, 202), 80), (web, 81)] {
                 assert_eq!(ask(to, port, b"x").unwrap_err().kind(), ErrorKind::ConnectionRefused);
@@ -428,9 +432,12 @@ fn a_task_with_many_connections_leaves_room_for_others() {
 #[test]
 fn other_names_are_asked_of_the_hosts_servers() {
     machine(|root| {
-        // The first server is dead, the second answers, and counts.
+        // The first server is dead, the second silent, the third answers, and counts.
         let conf = root.0.join("resolv.conf");
-        fs::write(&conf, "nameserver 127.0.0.9\nnameserver 127.0.0.2\n").unwrap();
+        fs::write(&conf, "nameserver 127.0.0.9\nnameserver 127.0.0.8\nnameserver 127.0.0.2\n")
+            .unwrap();
+        let silent = UdpSocket::bind("127.0.0.8:53").unwrap();
+        silent.set_nonblocking(true).unwrap();
         let server = UdpSocket::bind("127.0.0.2:53").unwrap();
         let asked = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&asked);
@@ -463,9 +470,9 @@ fn other_names_are_asked_of_the_hosts_servers() {
             }
         });
         assert_eq!(asked.load(Ordering::Relaxed), 1, "the others are answered from what was kept");
-        // One that is there and says nothing is not waited for long.
-        let _silent = UdpSocket::bind("127.0.0.9:53").unwrap();
+        assert!(silent.recv(&mut [0]).is_ok(), "it was asked, and not waited for long");
         let dig = format!("dig +noedns +time=5 +tries=1 +short @{gateway} next.example.org");
         assert_eq!(inside(&a, || sh(&dig)).trim(), "192.0.2.77");
+        assert!(silent.recv(&mut [0]).is_err(), "the one that answered is asked first");
     });
 }
