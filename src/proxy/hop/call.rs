@@ -197,6 +197,28 @@ impl Engine {
         }
     }
 
+    /// Gives up the links without a stream that lead to where a node is no more: nobody there would end them.
+    pub(super) fn follow_move(&mut self, node: NodeId) {
+        let Some(peer) = self.hop.peers.get_mut(&node) else { return };
+        let Some(address) = peer.address else { return };
+        if peer.linked_at.replace(address).is_none_or(|before| before == address) {
+            return;
+        }
+        let is_old = |it: &Link| it.is_caller() && it.node == Some(node) && it.stage != Stage::Open;
+        let old = self.hop.links.iter().filter(|(_, link)| is_old(link));
+        for key in old.map(|(key, _)| key).collect::<Vec<_>>() {
+            self.lose(key);
+        }
+    }
+
+    /// Closes the free links to a node.
+    pub(super) fn empty_pool(&mut self, node: NodeId) {
+        let free = self.hop.peers.get_mut(&node).map(|peer| std::mem::take(&mut peer.idle));
+        for key in free.unwrap_or_default() {
+            self.lose(key);
+        }
+    }
+
     /// False when the kernel does not tell its events; the link is gone then.
     pub(super) fn watch_link(&mut self, key: Key) -> bool {
         let flags = EpollFlags::EPOLLIN

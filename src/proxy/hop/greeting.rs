@@ -7,9 +7,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use super::link::{Link, Stage};
-use super::own::Own;
 use super::tls::Tls;
-use crate::model::validity::Standing;
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::{Key, Queue, Slab};
 use crate::proxy::socket;
@@ -98,14 +96,7 @@ impl Engine {
     /// TLS is through: is it who it should be, and still one of us?
     pub(super) fn greeted(&mut self, key: Key) {
         let Some(link) = self.hop.links.get_mut(key) else { return };
-        let shown = self.hop.identity.as_ref().map(|own| own.endpoint.caller(link.tls.shown()));
-        let judges = self.hop.identity.as_ref().is_some_and(Own::judges);
-        let node = match shown {
-            Some(Ok(Some(it))) if !it.removed && (it.standing != Standing::Expired || !judges) => {
-                Some(it.identity.node)
-            }
-            _ => None,
-        };
+        let node = self.hop.identity.as_ref().and_then(|own| own.member(&link.tls));
         let Some(node) = node.filter(|node| link.node.is_none_or(|wanted| wanted == *node)) else {
             // Whoever calls can do so for ever: that is not worth a line of the few that there are.
             let level = if link.is_caller() { log::Level::Warn } else { log::Level::Debug };
@@ -124,7 +115,7 @@ impl Engine {
             return;
         }
         peer.heard = self.now;
-        link.node = Some(node);
+        (link.node, link.judged) = (Some(node), self.now);
         if let Err(errno) = socket::keep_alive(link.fd.as_fd()) {
             log::debug!("no keepalive on a connection: {errno}");
         }

@@ -84,6 +84,8 @@ pub(in crate::proxy) struct Link {
     /// A frame has come by it, or it has lasted: the other side takes this node for one of the cluster. When TLS
     /// is through here, that one has not judged yet.
     pub(in crate::proxy) proved: bool,
+    /// When the other side's certificate was last found good, in the engine's time.
+    pub(in crate::proxy) judged: u64,
     /// The client that its stream is counted for.
     pub(in crate::proxy) counted: Option<IpAddr>,
     pub(in crate::proxy) signals: VecDeque<Signal>,
@@ -144,6 +146,7 @@ impl Link {
             failed: false,
             again: false,
             proved: false,
+            judged: 0,
             counted: None,
             signals: VecDeque::new(),
             links: Links::new(),

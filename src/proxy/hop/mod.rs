@@ -76,6 +76,8 @@ pub(super) struct Hop {
 #[derive(Debug, Default)]
 struct Peer {
     address: Option<SocketAddr>,
+    /// Where its links were made to; it outlasts a time without an address.
+    linked_at: Option<SocketAddr>,
     /// The routes lead there.
     wanted: bool,
     /// Links to it that are free, the one used last at the end.
@@ -436,6 +438,10 @@ impl Engine {
             }
             if is_caller && !made {
                 peer.connecting -= 1;
+            }
+            if is_caller && stage == Stage::Opening {
+                // It was dead in the pool, as after a power cut there: so are those that lay longer.
+                self.empty_pool(node);
             }
             if is_caller && !link.proved {
                 self.unreachable(node);

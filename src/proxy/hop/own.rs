@@ -5,6 +5,8 @@ use std::sync::Arc;
 use nix::sys::epoll::EpollEvent;
 use rustls::{ClientConfig, ServerConfig};
 
+use super::tls::Tls;
+use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::host::clock;
 use crate::host::peers::{Clocks, Endpoint};
@@ -19,7 +21,7 @@ use crate::proxy::tag::Tag;
 #[derive(Debug)]
 pub(super) struct Own {
     pub(super) told: Identity,
-    pub(super) endpoint: Endpoint,
+    endpoint: Endpoint,
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
     /// End of the certificate's life.
@@ -40,9 +42,16 @@ impl Own {
         Ok(Self { told, endpoint, client, server, not_after })
     }
 
+    /// The node at the other end, if its certificate is current and it is still one of the cluster.
+    pub(super) fn member(&self, tls: &Tls) -> Option<NodeId> {
+        let shown = self.endpoint.caller(tls.shown()).ok()??;
+        let expired = shown.standing == Standing::Expired && self.judges();
+        (!shown.removed && !expired).then_some(shown.identity.node)
+    }
+
     /// Whether this node can say that a certificate is over. Not while its own one seems to be: then its
     /// clock is ahead, or no manager has renewed any for long, and the mesh goes on without them.
-    pub(super) fn judges(&self) -> bool {
+    fn judges(&self) -> bool {
         let times = Times { system: clock::wall(), build: clock::build(), ..Times::default() };
         standing(self.not_after, &times) != Standing::Expired
     }
@@ -85,6 +94,7 @@ impl Engine {
             self.hop_listen();
         }
         for node in self.hop.peers.keys().copied().collect::<Vec<_>>() {
+            self.follow_move(node);
             self.connect_more(node);
         }
     }

@@ -16,9 +16,16 @@ use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
 use crate::proxy::target::Target;
 
+/// A link may outlive the certificate that made it, or that one's root: after this long it is judged again.
+pub(super) const JUDGED_US: u64 = 600_000_000;
+
 impl Engine {
     /// Another node wants a stream to a task.
     pub(super) fn serve(&mut self, key: Key, open: Option<Open>) {
+        if !self.is_current(key) {
+            // Its node calls anew, with the certificate that it has now.
+            return self.lose(key);
+        }
         let (client, asked) = open.map_or((None, None), |open| (open.client, open.asked));
         let found = match open {
             Some(open) => self.find_task(key, &open),
@@ -39,6 +46,15 @@ impl Engine {
             }
             Err(why) => link.tell(Signal::Refused(why), &mut self.hop.tools),
         }
+    }
+
+    fn is_current(&mut self, key: Key) -> bool {
+        let Some(link) = self.hop.links.get_mut(key) else { return false };
+        if self.now - link.judged < JUDGED_US {
+            return true;
+        }
+        link.judged = self.now;
+        self.hop.identity.as_ref().is_some_and(|own| own.member(&link.tls).is_some())
     }
 
     fn find_task(&mut self, key: Key, open: &Open) -> Result<(Target, Picked), Reason> {

@@ -84,7 +84,11 @@ fn hear(link: &mut Link, tools: &mut Tools) {
 
 /// Both ends of a link that stands. Each write of one end is one read of the other.
 fn link() -> (Link, Link) {
-    let (mut near, mut far) = ends(&identities(), socket::pair().unwrap());
+    link_of(&identities())
+}
+
+fn link_of(identities: &[Identity; 2]) -> (Link, Link) {
+    let (mut near, mut far) = ends(identities, socket::pair().unwrap());
     let mut tools = tools();
     near.greet();
     while !(near.tls.is_ready() && far.tls.is_ready()) {

@@ -1,6 +1,7 @@
 //! Streams between the proxies of several nodes, each in a network namespace of its own on one
 //! bridge; there is no daemon.
 
+mod changes;
 mod datagrams;
 mod hostile;
 
@@ -34,6 +35,7 @@ struct Lan {
 
 struct Node {
     id: NodeId,
+    ip: Ipv4Addr,
     namespace: File,
     world: World,
 }
@@ -79,7 +81,7 @@ impl Lan {
             let id = NodeId::new(at as u128 + 1);
             let mut world = World::new();
             world.plane().identify(Some(identity(&lan.authority, id)));
-            lan.nodes.push(Node { id, namespace, world });
+            lan.nodes.push(Node { id, ip: ip_of(at), namespace, world });
         }
         lan
     }
@@ -105,8 +107,8 @@ impl Lan {
                 backends: tasks.iter().map(backend).collect(),
             })
             .unwrap();
-        for (at, other) in self.nodes.iter().enumerate().filter(|(at, _)| *at != node) {
-            let address = SocketAddr::from((ip_of(at), hop::PORT));
+        for (_, other) in self.nodes.iter().enumerate().filter(|(at, _)| *at != node) {
+            let address = SocketAddr::from((other.ip, hop::PORT));
             table.insert_overlay(OverlayRoute::Peer { node: other.id, address }).unwrap();
         }
         assert_eq!(self.nodes[node].world.plane().set_routes(&table).unwrap().errors, []);
@@ -413,6 +415,7 @@ fn a_slow_reader_on_another_node_is_waited_for() {
         });
         lan.publish_everywhere(&[(1, server)]);
         lan.enter(0);
+        let memory = [0, 1].map(|at| private_kib(lan.nodes[at].world.pid()));
         let mut slow = connect("127.0.0.1:80");
         slow.write_all(b"1").unwrap();
         let passed =
@@ -424,6 +427,10 @@ fn a_slow_reader_on_another_node_is_waited_for() {
             now > 0 && std::mem::replace(&mut before, now) == now
         });
         assert!(passed(&mut lan) < LENGTH as u64, "what is not read is not taken");
+        for (node, before) in lan.nodes.iter().zip(memory) {
+            let more = private_kib(node.world.pid()).saturating_sub(before);
+            assert!(more < 4_096, "a proxy keeps {more} KiB for it");
+        }
         for _ in 0..10 {
             let mut quick = connect("127.0.0.1:80");
             quick.write_all(b"2").unwrap();

@@ -1,6 +1,7 @@
 //! Peers that refuse, do not listen or are about to leave.
 
 use super::*;
+use crate::proxy::hop::serve::JUDGED_US;
 
 /// With TLS 1.3 who calls is through before the other side has judged.
 #[test]
@@ -42,14 +43,22 @@ fn who_asks_and_does_not_take_the_answers_is_heard_no_more() {
     assert!(refused, "its answers are kept without end");
 }
 
-/// As while the proxy there makes room for the next one.
-#[test]
-fn who_waited_for_a_node_that_cannot_be_reached_is_kept_for_a_while() {
+/// A client of a service whose only task is on the other node. To that there are so many free links, whose other
+/// ends are given back, and new ones get no answer.
+fn calling(free: usize) -> (Engine, TcpListener, Vec<Link>) {
     let mut engine = engine();
     assert!(engine.identify(identities()[0].clone()));
+    engine.hop.tools.prepare();
     let (network, address, port) = (NetworkId::new(1), Ipv4Addr::new(10, 0, 0, 9), 80);
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let peer = Peer { address: silent.local_addr().ok(), ..Peer::default() };
+    let (idle, far) = (0..free)
+        .map(|_| {
+            let (mut near, far) = link();
+            (near.stage, near.proved) = (Stage::Idle, true);
+            (engine.hop.links.insert(near), far)
+        })
+        .unzip();
+    let peer = Peer { address: silent.local_addr().ok(), idle, calls: free, ..Peer::default() };
     engine.hop.peers.insert(NODES[1], peer);
     let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let backends = vec![Backend { task: TaskId::new(2), addr, node: Some(NODES[1]) }];
@@ -58,7 +67,43 @@ fn who_waited_for_a_node_that_cannot_be_reached_is_kept_for_a_while() {
     engine.services.update(&RouteTable::new(), &table);
     engine.table = table;
     engine.begin(Target::Address { network, address, port }, socket::pair().unwrap().0, None, None);
+    (engine, silent, far)
+}
+
+/// As while the proxy there makes room for the next one.
+#[test]
+fn who_waited_for_a_node_that_cannot_be_reached_is_kept_for_a_while() {
+    let (mut engine, _silent, _) = calling(0);
     let link = engine.hop.links.keys()[0];
     engine.link_event(link, EpollFlags::EPOLLHUP);
     assert_eq!(engine.flows.len(), 1);
+}
+
+/// Its node has lost its power and is back: each link tells only when it is used.
+#[test]
+fn a_pool_of_dead_links_costs_no_client() {
+    let (mut engine, _silent, far) = calling(8);
+    drop(far);
+    let flow = engine.flows.keys()[0];
+    while let Some(link) = engine.flows.get(flow).expect("the client waits").link {
+        engine.link_event(link, ALL | EpollFlags::EPOLLHUP);
+    }
+    assert!(engine.hop.peers[&NODES[1]].connecting > 0);
+}
+
+#[test]
+fn a_link_that_has_outlived_its_certificate_gets_no_stream() {
+    for (issued, kept) in [(clock::wall(), true), (Wall(5_000_000), false)] {
+        let identities = identities_from([issued, clock::wall()]);
+        let (mut near, mut far) = link_of(&identities);
+        let mut engine = engine();
+        assert!(engine.identify(identities[1].clone()));
+        engine.hop.tools.prepare();
+        far.stage = Stage::Idle;
+        let key = engine.hop.links.insert(far);
+        engine.now = JUDGED_US;
+        say(&mut near, &[Signal::Open(None).encode()]);
+        engine.link_event(key, ALL);
+        assert_eq!(engine.hop.links.get(key).is_some(), kept);
+    }
 }
