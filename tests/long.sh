@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # What takes longer than a change may wait for, a stage at a time. Each stage writes a dated result
 # below target/long/ that a note can quote.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults systemd vm bench soak release again hybrid deny clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults mesh systemd vm bench soak release again hybrid deny clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 
-stages=(sim sabotage kills faults systemd bench soak release again hybrid deny clone vm)
+stages=(sim sabotage kills faults mesh systemd bench soak release again hybrid deny clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
@@ -37,6 +37,15 @@ stage_faults() {
     echo "round $round"
     SEED=$((RANDOM * 32768 + RANDOM)) FAULT_ROUNDS=${FAULT_ROUNDS:-40} STOP_SECONDS=30 STORM=20 \
       cargo test --quiet --test it -- --nocapture cluster::faults:: cluster::still::
+  done
+}
+
+# Ports and names on three machines, ROUNDS times, a test at a time: all is right within two seconds of a change.
+stage_mesh() {
+  local round
+  for round in $(seq "${ROUNDS:-5}"); do
+    echo "round $round"
+    RIGHT_SECONDS=2 cargo test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::names::
   done
 }
 

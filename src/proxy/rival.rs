@@ -103,7 +103,7 @@ mod tests {
     use crate::proxy::target::Target;
 
     /// How long a task may take before another one is dialled beside it.
-    const LATE_US: u64 = 300_000;
+    const LATE_US: u64 = 250_000;
 
     /// A task that answers as long as it has room for connections.
     struct Task {
@@ -145,7 +145,10 @@ mod tests {
         let (user, client) = socket::pair().unwrap();
         engine.begin(Target::Address { network, address, port }, client, None, None);
         let key = engine.flows.keys()[0];
-        engine.now += LATE_US;
+        engine.now += LATE_US - 1;
+        engine.flow_timers();
+        assert!(engine.flows[key].rival.is_none(), "the first one has its time");
+        engine.now += 1;
         engine.flow_timers();
         assert!(engine.flows[key].rival.is_some(), "a second task is dialled beside the first");
         (engine, tasks, user, key)

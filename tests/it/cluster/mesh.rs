@@ -9,9 +9,12 @@ use super::{Cluster, address, homes};
 use crate::node::{Node, pause};
 use crate::service::{kill, task_pid};
 
-/// Every answer on every node is right again after this long. Two seconds are promised, and the
-/// simulator holds the machines to that; the rest is for a machine that runs many tests at once.
-const RIGHT_AFTER: Duration = Duration::from_secs(6);
+/// Every answer on every node is right again after this long. Two seconds are promised, and
+/// `tests/long.sh mesh` holds the nodes to that; the rest is for a machine that runs many tests at once.
+pub(super) fn right_after() -> Duration {
+    let told = std::env::var("RIGHT_SECONDS").ok();
+    Duration::from_secs(told.map_or(6, |it| it.parse().expect("RIGHT_SECONDS is a number")))
+}
 
 /// Requests to each node for one look at it, each with a connection of its own.
 const REQUESTS: usize = 8;
@@ -52,7 +55,7 @@ fn right_soon(cluster: &Cluster, what: &str, count: usize, nodes: &[usize]) {
                 break;
             }
             let took = begun.elapsed();
-            assert!(took < RIGHT_AFTER, "{what}: node {n} says {answers:?}, {tasks:?} run");
+            assert!(took < right_after(), "{what}: node {n} says {answers:?}, {tasks:?} run");
             pause();
         }
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{
@@ -16,6 +16,7 @@ use nix::sys::socket::{
 };
 use serde_json::Value;
 
+use super::mesh::right_after;
 use super::{Cluster, address, homes};
 use crate::node::{Node, pause};
 use crate::service::{datagram_socket, task_pid};
@@ -97,34 +98,41 @@ fn a_service_is_found_by_name_from_another_node_and_not_from_another_network() {
     first.ok(&["network", "create", "back"]);
     first.ok(&["network", "create", "other"]);
     let wire = Wire::tap(&cluster, &["Hello from", "GET / HTTP", "question", "answer"]);
-    on(&cluster, 1, "web", &["--network", "back", "skep/hello"]);
-    let task = first.wait_running("web", 1)[0]["ID"].as_str().expect("id")[..12].to_owned();
-    let ask = "for name in web tasks.web; do at=; n=0; \
+    on(&cluster, 1, "web", &["--network", "name=back,alias=shop", "skep/hello"]);
+    let id = first.wait_running("web", 1)[0]["ID"].as_str().expect("id").to_owned();
+    let (task, container) = (&id[..12], format!("web.1.{id}"));
+    let ask = "for name in web tasks.web shop $0; do at=; n=0; \
         while [ -z \"$at\" -a $n -lt 20 ]; do n=$((n + 1)); sleep 0.2; \
         at=$(busybox nslookup $name | busybox awk '/^Address: /{print $2; exit}'); done; \
         echo $name at $at; echo 'GET / HTTP/1.0\r\n\r' | nc -w 5 ${at:-0.0.0.0} 80; done; \
         echo seen; sleep 600";
     for (n, name) in [(2, "far"), (1, "near")] {
-        on(&cluster, n, name, &["--network", "back", "busybox:test", "sh", "-c", ask]);
+        on(&cluster, n, name, &["--network", "back", "busybox:test", "sh", "-c", ask, &container]);
         let seen = told(first, name, "seen");
-        assert_eq!(seen.matches(&format!("Hello from {task}")).count(), 2, "{name}: {seen}");
+        assert_eq!(seen.matches(&format!("Hello from {task}")).count(), 4, "{name}: {seen}");
     }
     let vip =
         first.ok(&["service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "web"]);
     let vip = vip.split('/').next().expect("an address");
     let pid = |name: &str| task_pid(&first.wait_running(name, 1)[0]);
     let server = datagram_socket(pid("web"), "0.0.0.0:53");
-    let client = datagram_socket(pid("far"), "0.0.0.0:0");
+    let own = addresses(first, "web").pop_first().expect("an address");
     let mut bytes = [0; 64];
-    first.wait("a datagram and its answer", || {
-        client.send_to(b"question", (vip, 53)).expect("send");
-        let (_, from) = server.recv_from(&mut bytes).ok()?;
-        server.send_to(b"answer", from).expect("send");
-        let (len, from) = client.recv_from(&mut bytes).ok()?;
-        assert_eq!((&bytes[..len], from.to_string()), (&b"answer"[..], format!("{vip}:53")));
-        Some(())
-    });
-    let ask = format!("busybox nslookup web; echo | nc -w 1 {vip} 80; echo seen; sleep 600");
+    for to in [vip, &own] {
+        let client = datagram_socket(pid("far"), "0.0.0.0:0");
+        first.wait("a datagram and its answer", || {
+            client.send_to(b"question", (to, 53)).expect("send");
+            let (_, from) = server.recv_from(&mut bytes).ok()?;
+            server.send_to(b"answer", from).expect("send");
+            let (len, from) = client.recv_from(&mut bytes).ok()?;
+            assert_eq!((&bytes[..len], from.to_string()), (&b"answer"[..], format!("{to}:53")));
+            Some(())
+        });
+    }
+    let ask = format!(
+        "busybox nslookup web; for at in {vip} {own}; do \
+         echo 'GET / HTTP/1.0\r\n\r' | nc -w 1 $at 80 2>/dev/null; done; echo seen; sleep 600"
+    );
     on(&cluster, 2, "stranger", &["--network", "other", "busybox:test", "sh", "-c", &ask]);
     let seen = told(first, "stranger", "seen");
     assert!(!seen.contains(vip) && !seen.contains("HTTP"), "{seen}");
@@ -166,10 +174,6 @@ fn a_task_on_another_node_is_told_its_client() {
     assert_eq!(words[..4], ["PROXY", "TCP4", &address(0), &via], "{line}");
     assert_eq!(words[5], "8081", "{line}");
 }
-
-/// Every name is right again on every node after this long. Two seconds are promised; the rest is for a
-/// machine that runs many tests at once.
-const RIGHT_AFTER: Duration = Duration::from_secs(6);
 
 /// The addresses of a service's tasks that run and are wanted, on the network `back`.
 fn addresses(node: &Node, service: &str) -> BTreeSet<String> {
@@ -227,7 +231,7 @@ fn after_a_node_was_cut_off_every_name_is_right_on_every_node() {
                 {
                     let took = begun.elapsed();
                     assert!(
-                        took < RIGHT_AFTER,
+                        took < right_after(),
                         "{what}: {name} on node {n} is {said:?}, not {right:?}"
                     );
                     pause();
