@@ -291,7 +291,7 @@ impl Engine {
             Side::Client => &mut flow.up,
             Side::Server => &mut flow.down,
         };
-        (half.readable, half.ending) = (true, true);
+        (half.readable, half.ending, half.dead) = (true, true, true);
         self.drain_failed(key, failed)
     }
 

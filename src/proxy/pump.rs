@@ -118,6 +118,24 @@ impl Half {
         self.piped > 0 || self.kept.is_some()
     }
 
+    /// Finds out whether the source ends behind what was read. Its failure is told once: the next read would
+    /// take that for an end.
+    pub(super) fn look_ahead(&mut self, source: BorrowedFd<'_>) -> nix::Result<()> {
+        match recv(source.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK) {
+            Ok(bytes) => self.ended |= bytes == 0,
+            Err(Errno::EAGAIN | Errno::EINTR) => {}
+            Err(errno) => return Err(errno),
+        }
+        Ok(())
+    }
+
+    /// How bytes are sent to the sink. The `last` ones wait for the FIN that follows at once, and share its
+    /// packet; behind those of a dead source none follows.
+    pub(super) fn send_flags(&self, last: bool) -> MsgFlags {
+        let more = if last && !self.dead { libc::MSG_MORE } else { 0 };
+        MsgFlags::MSG_NOSIGNAL | MsgFlags::from_bits_retain(more)
+    }
+
     /// Gives back what it holds.
     pub(super) fn release(&mut self, tools: &mut Tools) {
         if let Some(pipe) = self.pipe.take() {
@@ -235,9 +253,10 @@ impl Half {
             self.bulk = true;
             tools.spliced += 1;
         }
-        let mut sent = 0;
+        let ahead = if self.ending { self.look_ahead(source) } else { Ok(()) };
+        let (mut sent, flags) = (0, self.send_flags(self.ended));
         while sent < bytes {
-            match send(sink.as_raw_fd(), &tools.scratch[sent..bytes], MsgFlags::MSG_NOSIGNAL) {
+            match send(sink.as_raw_fd(), &tools.scratch[sent..bytes], flags) {
                 Ok(n) => sent += n,
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => {
@@ -248,7 +267,7 @@ impl Half {
                 Err(_) => return Err(Moved::Sink),
             }
         }
-        Ok(bytes)
+        ahead.map(|()| bytes).map_err(|_failed| Moved::Source)
     }
 
     /// From the source into the empty pipe.
@@ -352,5 +371,48 @@ impl Pipe {
             Err(_) => fcntl(&write, FcntlArg::F_GETPIPE_SZ).ok()?,
         };
         Some(Self { read, write, bytes: usize::try_from(given).ok()?, size })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+
+    use nix::sys::socket::{Shutdown, shutdown};
+
+    use super::*;
+    use crate::proxy::socket;
+
+    fn unsent(socket: &TcpStream) -> libc::c_int {
+        const SIOCOUTQNSD: libc::Ioctl = 0x894B;
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: SIOCOUTQNSD writes one int to the address given, which lives through the call.
+        let done = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCOUTQNSD, &raw mut bytes) };
+        assert_eq!(done, 0);
+        bytes
+    }
+
+    /// An end may be announced and not come, as after two tasks were dialled.
+    #[test]
+    fn only_bytes_that_a_fin_follows_wait_for_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        for (ends, dead, waits) in [(true, false, true), (false, false, false), (true, true, false)]
+        {
+            // The kernel sends them by itself where this thread stands still for 200 ms.
+            let waited = (0..3).any(|_| {
+                let sink = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+                let (source, task) = socket::pair().unwrap();
+                send(task.as_raw_fd(), b"bye", MsgFlags::empty()).unwrap();
+                if ends {
+                    shutdown(task.as_raw_fd(), Shutdown::Write).unwrap();
+                }
+                let mut half = Half { readable: true, ending: true, dead, ..Half::default() };
+                let step = half.pump(&mut Tools::new(), source.as_fd(), sink.as_fd());
+                assert_eq!((step == Step::End, half.bytes), (ends, 3));
+                unsent(&sink) > 0
+            });
+            assert_eq!(waited, waits, "it ends: {ends}, is dead: {dead}");
+        }
     }
 }

@@ -361,11 +361,9 @@ impl Link {
             }
             // An end that has been announced goes with the last bytes.
             let look = half.readable && !self.datagrams && left > 0;
-            let next = if look { peek(source) } else { Err(Errno::EAGAIN) };
-            half.ended |= next == Ok(0);
+            let ahead = if look { half.look_ahead(source) } else { Ok(()) };
             self.send_data(bytes + before, half.ended, tools);
-            if next.is_err_and(|errno| !matches!(errno, Errno::EAGAIN | Errno::EINTR)) {
-                // Told once: the next read would take it for an end.
+            if ahead.is_err() {
                 return Step::SourceFailed;
             }
         }
@@ -440,7 +438,8 @@ impl Link {
             }
             while self.holds_data() && !self.datagrams {
                 let rest = &self.data[self.data_from..];
-                match send(sink.as_raw_fd(), rest, MsgFlags::MSG_NOSIGNAL) {
+                let last = !self.ended_there && self.signals.front() == Some(&Signal::Fin);
+                match send(sink.as_raw_fd(), rest, half.send_flags(last)) {
                     Ok(bytes) => {
                         self.data_from += bytes;
                         half.bytes += bytes as u64;
@@ -479,9 +478,4 @@ impl Link {
             }
         }
     }
-}
-
-/// What the next read would give, one byte of it at most.
-fn peek(source: BorrowedFd<'_>) -> nix::Result<usize> {
-    recv(source.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK)
 }
