@@ -105,7 +105,8 @@ compare_proxies() {
   local results=$work/results round case proxy lines errors text group
   for round in $(seq "$ROUNDS"); do
     for case in $CASES; do
-      for proxy in $PROXIES; do
+      # In another order each time: a run inherits the closed connections of the one before.
+      for proxy in $(shuf -e $PROXIES); do
         echo "$case $proxy $(one_run "$case" "$proxy")" >>"$results"
       done
     done
