@@ -362,7 +362,8 @@ impl Link {
             // An end that has been announced goes with the last bytes.
             let look = half.readable && !self.datagrams && left > 0;
             let ahead = if look { half.look_ahead(source) } else { Ok(()) };
-            self.send_data(bytes + before, half.ended, tools);
+            // A source whose reset was told to a write reads as if it had ended.
+            self.send_data(bytes + before, half.ended && !half.dead, tools);
             if ahead.is_err() {
                 return Step::SourceFailed;
             }

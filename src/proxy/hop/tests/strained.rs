@@ -1,5 +1,7 @@
 //! Peers that refuse, do not listen or are about to leave.
 
+use nix::sys::socket::{Shutdown, shutdown};
+
 use super::*;
 use crate::proxy::hop::serve::JUDGED_US;
 
@@ -105,5 +107,19 @@ fn a_link_that_has_outlived_its_certificate_gets_no_stream() {
         say(&mut near, &[Signal::Open(None).encode()]);
         engine.link_event(key, ALL);
         assert_eq!(engine.hop.links.get(key).is_some(), kept);
+    }
+}
+
+#[test]
+fn the_last_bytes_of_a_source_that_has_failed_are_followed_by_no_end() {
+    for dead in [false, true] {
+        let ((mut near, mut far), (source, task)) = (link(), socket::pair().unwrap());
+        write(&task, b"half an answer");
+        shutdown(task.as_raw_fd(), Shutdown::Write).unwrap();
+        let mut half = Half::default();
+        (half.readable, half.ending, half.dead) = (true, true, dead);
+        near.collect(&mut half, &mut tools(), source.as_fd());
+        hear(&mut far, &mut tools());
+        assert_eq!((far.holds_data(), far.signals.contains(&Signal::Fin)), (true, !dead));
     }
 }
