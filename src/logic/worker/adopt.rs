@@ -55,7 +55,6 @@ impl Machine {
 
     /// A successor of it is there: it has ended, and how is known or is not.
     pub(super) fn supersede(&mut self, now: Now) {
-        self.rebooted = false;
         self.end_as_recorded();
         let err = "its end was not recorded".to_owned();
         self.set(TaskState::Failed, now.wall, "started", err);
