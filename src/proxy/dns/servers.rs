@@ -90,10 +90,10 @@ impl Servers {
 
 /// A question goes round by itself: answers to others move `first` meanwhile.
 fn in_turn(all: &[SocketAddr], first: usize, after: Option<SocketAddr>) -> SocketAddr {
-    // One that is named twice does not follow itself.
-    let failed = all.iter().rposition(|it| Some(*it) == after);
-    let round = all.iter().cycle().skip(failed.map_or(first, |at| at + 1)).take(all.len());
-    round.copied().find(|it| Some(*it) != after).unwrap_or(all[0])
+    let Some(failed) = all.iter().position(|it| Some(*it) == after) else { return all[first] };
+    // One that is named twice has one turn.
+    let next = (failed + 1..all.len()).find(|at| !all[..*at].contains(&all[*at]));
+    all[next.unwrap_or(0)]
 }
 
 /// The servers of a `resolv.conf`; Docker's choice where there is none. A host asks servers on its
