@@ -115,17 +115,17 @@ fn a_service_is_found_by_name_from_another_node_and_not_from_another_network() {
         first.ok(&["service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "web"]);
     let vip = vip.split('/').next().expect("an address");
     let pid = |name: &str| task_pid(&first.wait_running(name, 1)[0]);
-    let server = datagram_socket(pid("web"), "0.0.0.0:53");
     let own = addresses(first, "web").pop_first().expect("an address");
     let mut bytes = [0; 64];
-    for to in [vip, &own] {
+    for (to, port) in [(vip, 53), (&own, 54)] {
+        let server = datagram_socket(pid("web"), &format!("0.0.0.0:{port}"));
         let client = datagram_socket(pid("far"), "0.0.0.0:0");
         first.wait("a datagram and its answer", || {
-            client.send_to(b"question", (to, 53)).expect("send");
+            client.send_to(b"question", (to, port)).expect("send");
             let (_, from) = server.recv_from(&mut bytes).ok()?;
             server.send_to(b"answer", from).expect("send");
             let (len, from) = client.recv_from(&mut bytes).ok()?;
-            assert_eq!((&bytes[..len], from.to_string()), (&b"answer"[..], format!("{to}:53")));
+            assert_eq!((&bytes[..len], from.to_string()), (&b"answer"[..], format!("{to}:{port}")));
             Some(())
         });
     }
