@@ -352,6 +352,8 @@ impl Engine {
         let Some(flow) = self.flows.get_mut(key) else { return };
         flow.looks += 1;
         if flow.looks > LINKS_LOST_MAX {
+            // Where no other task is left, new links may do what these did not.
+            flow.stale = true;
             self.dial_next(key);
             return;
         }

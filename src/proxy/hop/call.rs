@@ -4,6 +4,7 @@
 //! waits, and takes the first that becomes free or ready; [`shares`] says who lets others go first.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use nix::sys::epoll::{EpollEvent, EpollFlags};
@@ -149,7 +150,7 @@ impl Engine {
                 peer.heard = self.now;
             }
             peer.busy += 1;
-            link.counted = waiting.client;
+            (link.counted, link.opened) = (waiting.client, self.now);
             waiting.client.into_iter().for_each(|client| peer.shares.begun(client));
             link.tell(Signal::Open(Some(waiting.open)), &mut self.hop.tools);
             if self.hop.watch.is_none() {
@@ -197,25 +198,34 @@ impl Engine {
         }
     }
 
-    /// Gives up the links without a stream that lead to where a node is no more: nobody there would end them.
+    /// Gives up the links that lead to where a node is no more: nobody there would end them.
     pub(super) fn follow_move(&mut self, node: NodeId) {
         let Some(peer) = self.hop.peers.get_mut(&node) else { return };
         let Some(address) = peer.address else { return };
         if peer.linked_at.replace(address).is_none_or(|before| before == address) {
             return;
         }
-        let is_old = |it: &Link| it.is_caller() && it.node == Some(node) && it.stage != Stage::Open;
-        let old = self.hop.links.iter().filter(|(_, link)| is_old(link));
-        for key in old.map(|(key, _)| key).collect::<Vec<_>>() {
-            self.lose(key);
+        self.retire_calls(|link| link.node == Some(node));
+    }
+
+    fn retire_calls(&mut self, is_stale: impl Fn(&Link) -> bool) {
+        let stale = self.hop.links.iter().filter(|(_, link)| link.is_caller() && is_stale(link));
+        for key in stale.map(|(key, _)| key).collect::<Vec<_>>() {
+            self.retire(key);
         }
+    }
+
+    /// Ends a link without holding that against its node: a new one is made at once.
+    fn retire(&mut self, key: Key) {
+        self.hop.prove(key);
+        self.lose(key);
     }
 
     /// Closes the free links to a node.
     pub(super) fn empty_pool(&mut self, node: NodeId) {
         let free = self.hop.peers.get_mut(&node).map(|peer| std::mem::take(&mut peer.idle));
         for key in free.unwrap_or_default() {
-            self.lose(key);
+            self.retire(key);
         }
     }
 
@@ -329,6 +339,13 @@ impl Engine {
 
     /// Asks silent peers, and cuts the streams of those that do not answer.
     pub(super) fn watch_peers(&mut self) {
+        // Not even the kernel there has taken OPEN, as when this node's address is another one by now.
+        let now = self.now;
+        self.retire_calls(|link| {
+            link.stage == Stage::Opening
+                && now - link.opened > WATCH_US
+                && socket::unacknowledged(link.fd.as_fd()) > 0
+        });
         let mut dead = Vec::new();
         for (node, peer) in &mut self.hop.peers {
             if peer.busy == 0 {

@@ -86,6 +86,8 @@ pub(in crate::proxy) struct Link {
     pub(in crate::proxy) proved: bool,
     /// When the other side's certificate was last found good, in the engine's time.
     pub(in crate::proxy) judged: u64,
+    /// When OPEN was last said.
+    pub(in crate::proxy) opened: u64,
     /// The client that its stream is counted for.
     pub(in crate::proxy) counted: Option<IpAddr>,
     pub(in crate::proxy) signals: VecDeque<Signal>,
@@ -147,6 +149,7 @@ impl Link {
             again: false,
             proved: false,
             judged: 0,
+            opened: 0,
             counted: None,
             signals: VecDeque::new(),
             links: Links::new(),

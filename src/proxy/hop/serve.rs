@@ -22,7 +22,7 @@ pub(super) const JUDGED_US: u64 = 600_000_000;
 impl Engine {
     /// Another node wants a stream to a task.
     pub(super) fn serve(&mut self, key: Key, open: Option<Open>) {
-        if !self.is_current(key) {
+        if !self.judge_again(key) {
             // Its node calls anew, with the certificate that it has now.
             return self.lose(key);
         }
@@ -48,7 +48,8 @@ impl Engine {
         }
     }
 
-    fn is_current(&mut self, key: Key) -> bool {
+    /// Looks at the certificate where that is due; false when it counts no more.
+    fn judge_again(&mut self, key: Key) -> bool {
         let Some(link) = self.hop.links.get_mut(key) else { return false };
         if self.now - link.judged < JUDGED_US {
             return true;

@@ -87,9 +87,8 @@ fn a_pool_of_dead_links_costs_no_client() {
     let (mut engine, _silent, far) = calling(8);
     drop(far);
     let flow = engine.flows.keys()[0];
-    while let Some(link) = engine.flows.get(flow).expect("the client waits").link {
-        engine.link_event(link, ALL | EpollFlags::EPOLLHUP);
-    }
+    engine.link_event(engine.flows[flow].link.unwrap(), ALL | EpollFlags::EPOLLHUP);
+    assert_eq!(engine.flows[flow].link, None, "it waits for a new one");
     assert!(engine.hop.peers[&NODES[1]].connecting > 0);
 }
 

@@ -12,18 +12,36 @@ fn two_nodes() -> (Lan, SocketAddr) {
     (lan, server)
 }
 
+/// Gives a node another address while the first one has a stream, which is given back, and a free link.
+fn moved(node: usize) -> (Lan, TcpStream) {
+    let (mut lan, server) = two_nodes();
+    let mut client = connect("127.0.0.1:80");
+    assert_eq!(read_name(&mut client, 3).unwrap(), "one");
+    assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
+    eventually("a link is free", || lan.peer(0, 1).streams == 1);
+    lan.enter(node);
+    lan.nodes[node].ip = ip_of(9);
+    ip(&["addr", "flush", "dev", "eth0"]);
+    ip(&["addr", "add", &format!("{}/24", ip_of(9)), "dev", "eth0"]);
+    lan.publish_everywhere(&[(1, server)]);
+    lan.enter(0);
+    (lan, client)
+}
+
 #[test]
-fn a_node_with_a_new_address_is_not_asked_at_its_old_one() {
+fn a_node_with_a_new_address_is_not_waited_for_at_its_old_one() {
     in_namespace(|| {
-        let (mut lan, server) = two_nodes();
+        let (_lan, mut client) = moved(1);
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
-        eventually("the link is free", || lan.peer(0, 1).streams == 0);
-        lan.enter(1);
-        lan.nodes[1].ip = ip_of(9);
-        ip(&["addr", "flush", "dev", "eth0"]);
-        ip(&["addr", "add", &format!("{}/24", ip_of(9)), "dev", "eth0"]);
-        lan.enter(0);
-        lan.publish(0, &[(1, server)]);
+        let cut = client.read(&mut [0]).unwrap_err();
+        assert_eq!(cut.kind(), ErrorKind::ConnectionReset);
+    });
+}
+
+#[test]
+fn a_node_with_a_new_address_reaches_the_others() {
+    in_namespace(|| {
+        let (_lan, _client) = moved(0);
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
     });
 }
