@@ -31,7 +31,8 @@ fn moved(node: usize) -> (Lan, TcpStream) {
 #[test]
 fn a_node_with_a_new_address_is_not_waited_for_at_its_old_one() {
     in_namespace(|| {
-        let (_lan, mut client) = moved(1);
+        let (mut lan, mut client) = moved(1);
+        assert_eq!(lan.peer(0, 1).streams, 0, "no silence is waited for");
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
         let cut = client.read(&mut [0]).unwrap_err();
         assert_eq!(cut.kind(), ErrorKind::ConnectionReset);
