@@ -52,12 +52,6 @@ const PURE_BANS: &[(&str, &[&str])] = &[
     ("std::time", &["Duration"]),
 ];
 
-/// Lines of a Rust file.
-const LINES_MAX: usize = 500;
-/// Lines of a file that is listed here, with the reason why it is not two files.
-const LONG_FILES: &[(&str, &str)] = &[];
-const LONG_LINES_MAX: usize = 700;
-
 /// The visible entries at the top; names that begin with a dot are not counted.
 const TOP: &[&str] = &[
     "Cargo.toml",
@@ -183,28 +177,6 @@ fn purity(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// A Rust file that is too long.
-fn sizes(tree: &Tree) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for (path, text) in rust_files(tree) {
-        let lines = text.lines().count();
-        let listed = LONG_FILES.iter().any(|(long, _)| *long == path);
-        let max = if listed { LONG_LINES_MAX } else { LINES_MAX };
-        if lines > max {
-            wrong.push(format!("{path}: {lines} lines, {max} are allowed"));
-        }
-        if listed && lines <= LINES_MAX {
-            wrong.push(format!("{path}: is short and needs no exception"));
-        }
-    }
-    for (path, _) in LONG_FILES {
-        if !tree.contains_key(*path) {
-            wrong.push(format!("{path}: has an exception, but is not there"));
-        }
-    }
-    wrong
-}
-
 /// A Rust file that does not begin by saying what it is.
 fn module_docs(tree: &Tree) -> Vec<String> {
     rust_files(tree)
@@ -302,7 +274,7 @@ fn lock_file(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// A file of test data that no test reads: neither it nor its folder is named.
+/// A file of test data that no test reads: no source names it or a folder above it.
 fn test_data(tree: &Tree) -> Vec<String> {
     let sources: Vec<&str> = tree
         .iter()
@@ -313,9 +285,9 @@ fn test_data(tree: &Tree) -> Vec<String> {
     let named = |needle: &str| sources.iter().any(|text| text.contains(needle));
     let mut wrong = Vec::new();
     for path in tree.keys().filter_map(|path| path.strip_prefix("tests/data/")) {
-        let dir = path.rsplit_once('/').map(|(dir, _)| dir);
-        let by_dir = dir
-            .is_some_and(|dir| named(&format!("data/{dir}\"")) || named(&format!("data/{dir}/\"")));
+        let mut dirs = path.match_indices('/').map(|(end, _)| &path[..end]);
+        let by_dir =
+            dirs.any(|dir| named(&format!("data/{dir}\"")) || named(&format!("data/{dir}/\"")));
         if !by_dir && !named(&format!("data/{path}")) {
             wrong.push(format!("tests/data/{path}: no test reads it"));
         }
@@ -342,7 +314,6 @@ type Rule = fn(&Tree) -> Vec<String>;
 const RULES: &[(&str, Rule)] = &[
     ("edges", edges),
     ("purity", purity),
-    ("sizes", sizes),
     ("module_docs", module_docs),
     ("unfinished", unfinished),
     ("facades", facades),

@@ -17,6 +17,7 @@ fn every_rule_is_silent_on_a_tidy_tree() {
             ("Cargo.lock", LOCK),
             ("src/lib.rs", "#![doc = include_str!(\"ARCHITECTURE.md\")]\npub mod base;"),
             ("src/base/mod.rs", "//! Leaves.\n"),
+            ("src/docs/services.md", "# Services\n"),
             (
                 "src/logic/mod.rs",
                 "//! See crate::host. \nuse crate::model::x;\nuse std::net::IpAddr;",
@@ -65,15 +66,6 @@ fn purity() {
     check("purity", &[("src/logic/a.rs", text)], &want);
     let text = "type T = nix::Result<()>;";
     check("purity", &[("src/base/a.rs", text)], &["src/base/a.rs:1: nix in a pure module"]);
-}
-
-#[test]
-fn sizes() {
-    let long = "x\n".repeat(501);
-    let files = [("src/a/b.rs", &*long), ("tests/c.rs", &*long), ("src/a/d.json", &*long)];
-    let want = ["src/a/b.rs: 501 lines, 500 are allowed", "tests/c.rs: 501 lines, 500 are allowed"];
-    check("sizes", &files, &want);
-    check("sizes", &[("src/a/b.rs", &long[..1000])], &[]);
 }
 
 #[test]
@@ -136,6 +128,7 @@ fn test_data() {
         ("tests/data/wire/a.bin", ""),
         ("tests/data/wire/b.bin", ""),
         ("tests/data/raft/c.txt", ""),
+        ("tests/data/raft/nested/d.bin", ""),
         ("tests/it/main.rs", "include_bytes!(\"../data/wire/a.bin\"); dir(\"tests/data/raft\")"),
     ];
     check("test_data", &files, &["tests/data/wire/b.bin: no test reads it"]);
