@@ -28,7 +28,7 @@ give_back() {
 apt_updated=
 
 apt_lists() {
-  command -v apt-get >/dev/null || die "this machine has no apt-get: install by hand what README.md lists"
+  command -v apt-get >/dev/null || die "this machine has no apt-get: install the tools that $0 needs yourself"
   [ -z "$apt_updated" ] || return 0
   say "apt-get update"
   apt-get -qq update >/dev/null || say "warning: apt-get update failed; trying with the old lists"
