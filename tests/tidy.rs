@@ -333,5 +333,7 @@ fn the_tree_is_tidy() {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
+#[path = "tidy/manual.rs"]
+mod manual;
 #[path = "tidy/rules.rs"]
 mod rules;

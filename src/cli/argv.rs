@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind, Optionality};
 
-use super::{absent, parse};
+use super::{absent, manual, parse};
 use crate::base::nearest;
 
 /// A command line that argh understands.
@@ -28,6 +28,10 @@ pub enum Stop {
     Help(Box<Place>),
     /// A group without a command: its help is no output; exit code 0.
     Group(Box<Place>),
+    /// `help TOPIC`; exit code 0.
+    Topic(&'static manual::Page),
+    /// `help` with a word that is neither command nor topic, and the nearest one; exit code 1.
+    UnknownTopic(String, Option<&'static str>),
     /// `--version`.
     Version,
     /// A flag that is wrong; exit code 125.
@@ -115,10 +119,22 @@ pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocatio
     Ok(Invocation { path, args: out })
 }
 
-/// `help service create`.
+/// `help service create`, or `help TOPIC` at the top level.
 fn help_of(place: Place, words: &[String]) -> Stop {
     match words.iter().try_fold(place, |place, name| descend(place, name)) {
         Ok(place) => Stop::Help(Box::new(place)),
+        Err(Stop::Unknown(top, word, _)) if top.path.is_empty() => {
+            match manual::PAGES.iter().find(|page| page.topic == word) {
+                Some(page) if words.len() == 1 => Stop::Topic(page),
+                Some(_) => Stop::Rule(format!("\"skep help {word}\" accepts no arguments.")),
+                None => {
+                    let topics = manual::PAGES.iter().map(|page| page.topic);
+                    let commands = top.info.commands.iter().map(|sub| sub.name);
+                    let near = nearest::nearest(&word, topics.chain(commands));
+                    Stop::UnknownTopic(word, near)
+                }
+            }
+        }
         Err(stop) => stop,
     }
 }

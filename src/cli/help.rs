@@ -5,6 +5,7 @@ use std::fmt::Write;
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
 use super::argv::{self, Place};
+use super::manual::PAGES;
 use super::query::title;
 
 /// The help of one command, wrapped for a terminal of `columns`.
@@ -24,6 +25,13 @@ pub fn text(place: &Place, columns: usize) -> String {
             push(&mut out, format_args!("  {:wide$} {}\n", sub.name, sub.command.description));
         }
     }
+    if place.path.is_empty() {
+        out.push_str("\nManual topics:\n");
+        let wide = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);
+        for page in PAGES {
+            push(&mut out, format_args!("  {:wide$}  {}\n", page.topic, page.title()));
+        }
+    }
     let options = options(info, columns);
     if !options.is_empty() {
         push(&mut out, format_args!("\nOptions:\n{options}"));
@@ -34,6 +42,9 @@ pub fn text(place: &Place, columns: usize) -> String {
             &mut out,
             format_args!("\nRun '{name} COMMAND --help' for more information on a command.\n"),
         );
+    }
+    if place.path.is_empty() {
+        out.push_str("Run 'skep help TOPIC' to read a page of the manual.\n");
     }
     out
 }

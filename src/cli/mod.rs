@@ -18,6 +18,7 @@ pub mod help;
 pub mod image;
 mod join_file;
 pub mod machine;
+pub mod manual;
 pub mod network;
 pub mod node;
 pub mod parse;
@@ -242,6 +243,11 @@ fn tell(stop: Stop) -> ExitCode {
 fn explain(stop: &Stop, columns: usize) -> (String, u8) {
     match stop {
         Stop::Help(place) | Stop::Group(place) => (help::text(place, columns), 0),
+        Stop::Topic(page) => (page.text.to_owned(), 0),
+        Stop::UnknownTopic(word, near) => {
+            let near = near.map(|near| format!("Did you mean '{near}'?\n")).unwrap_or_default();
+            (format!("skep: unknown command or topic: {word}\n{near}See 'skep --help'."), 1)
+        }
         Stop::Version => (format!("skep version {}\n", env!("CARGO_PKG_VERSION")), 0),
         Stop::Flag(place, why, near) => {
             let near = near.as_ref().map(|near| format!("Did you mean {near}?\n"));
