@@ -70,7 +70,15 @@ impl<'a> Call<'a> {
     ///
     /// # Errors
     /// With Docker's text when it is not JSON of that shape.
-    pub fn json<T: DeserializeOwned + Default>(&mut self) -> Result<T, ApiError> {
+    pub fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
+        decode_json(&self.json_bytes()?)
+    }
+
+    /// The body for [`decode_json`]; an empty object when there is none.
+    ///
+    /// # Errors
+    /// When the body is too large, has another content type or cannot be an object.
+    pub fn json_bytes(&mut self) -> Result<Vec<u8>, ApiError> {
         let mut bytes = Vec::new();
         let read = self.body.take(JSON_BYTES_MAX + 1).read_to_end(&mut bytes);
         read.map_err(|error| ApiError::invalid(format!("reading the request's body: {error}")))?;
@@ -79,7 +87,7 @@ impl<'a> Call<'a> {
         }
         let content_type = self.header("Content-Type").split(';').next().unwrap_or("").trim();
         if bytes.is_empty() && content_type.is_empty() {
-            return Ok(T::default());
+            return Ok(b"{}".to_vec());
         }
         if !content_type.eq_ignore_ascii_case("application/json") {
             return Err(ApiError::invalid(format!(
@@ -89,16 +97,23 @@ impl<'a> Call<'a> {
         if bytes.iter().all(u8::is_ascii_whitespace) {
             return Err(ApiError::invalid("invalid JSON: got EOF while reading request body"));
         }
-        // Every body is an object; serde would fill its fields from an array, too.
         if bytes.trim_ascii_start().starts_with(b"[") {
             return Err(ApiError::invalid("invalid JSON: an object is expected, not an array"));
         }
-        let mut values = serde_json::Deserializer::from_slice(&bytes);
-        let value = T::deserialize(&mut values)
-            .map_err(|e| ApiError::invalid(format!("invalid JSON: {e}")))?;
-        values.end().map_err(|_more| ApiError::invalid("unexpected content after JSON"))?;
-        Ok(value)
+        Ok(bytes)
     }
+}
+
+/// Decodes a request body.
+///
+/// # Errors
+/// With Docker's text when it is not JSON of that shape.
+pub fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    let mut values = serde_json::Deserializer::from_slice(bytes);
+    let value = T::deserialize(&mut values)
+        .map_err(|e| ApiError::invalid(format!("invalid JSON: {e}")))?;
+    values.end().map_err(|_more| ApiError::invalid("unexpected content after JSON"))?;
+    Ok(value)
 }
 
 impl std::fmt::Debug for Call<'_> {

@@ -304,7 +304,10 @@ mod tests {
     }
 
     fn fields<T: DeserializeOwned>() -> String {
-        <T as serde::Deserialize<'_>>::deserialize(Fields).map(drop).unwrap_err().to_string()
+        let names = T::deserialize(Fields).map(drop).unwrap_err().to_string().replace("r#", "");
+        // Fields without an explicit JSON name are listed in snake case.
+        let words = names.split_inclusive(['_', ' ']).map(|word| word.trim_end_matches('_'));
+        words.map(|word| word[..1].to_uppercase() + &word[1..]).collect()
     }
 
     #[test]

@@ -33,6 +33,7 @@ mod pushed;
 mod runtime;
 mod service;
 mod service_image;
+mod service_requests;
 mod survival;
 mod terminal;
 mod trust;

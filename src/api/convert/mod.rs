@@ -5,6 +5,7 @@
 
 pub mod container;
 pub mod container_spec;
+pub mod extensions;
 pub mod image;
 pub mod network;
 pub mod node;

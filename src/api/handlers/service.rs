@@ -1,7 +1,7 @@
 //! Services: list, look at, make, change, remove.
 
 use super::image;
-use crate::api::call::Call;
+use crate::api::call::{Call, decode_json};
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
@@ -84,18 +84,23 @@ pub(super) fn update(
         ApiError::invalid(format!("invalid service version '{version}': not a whole number"))
     })?;
     let rollback = match call.query.text("rollback") {
-        "" => false,
+        "" | "none" => false,
         "previous" => true,
         other => {
             return Err(ApiError::invalid(format!("unrecognized rollback option {other}")));
         }
     };
-    let asked: ServiceSpec = call.json()?;
+    let body = call.json_bytes()?;
+    let mut asked: ServiceSpec = decode_json(&body)?;
     let view = engine.view()?;
     let service = lookup(&view, typed)?;
     let (spec, image) = if rollback {
         (None, service.spec.task.container.image.clone())
     } else {
+        // skep's own CLI knows the extensions and removes one by omitting it.
+        if !call.header("User-Agent").starts_with("skep/") {
+            convert::extensions::preserve(&mut asked, &decode_json(&body)?, &service.spec);
+        }
         let spec = convert::service_spec::parse(asked, &view.networks)?;
         let image = spec.as_spec().task.container.image.clone();
         (Some(Box::new(spec)), image)

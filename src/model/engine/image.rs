@@ -106,14 +106,10 @@ engine! {
     /// What `X-Registry-Auth` carries, base64url. docker-py writes what its store of credentials gives.
     AuthConfig {
         omit {
-            #[serde(alias = "Username")]
             username: String = "username",
-            #[serde(alias = "Password")]
             password: String = "password",
             auth: String = "auth",
-            #[serde(alias = "ServerAddress")]
             serveraddress: String = "serveraddress",
-            #[serde(alias = "IdentityToken")]
             identitytoken: String = "identitytoken",
             registrytoken: String = "registrytoken",
         }

@@ -2,10 +2,13 @@
 //!
 //! Only shapes live here, no rules: text stays text, and what a value means is decided where it is
 //! parsed into the model. Every field may be missing or `null` and is then its default; fields that
-//! are not known are ignored. Durations are nanoseconds, times RFC 3339, as on Docker's wire.
+//! are not known are ignored, and keys match in any case. Durations are nanoseconds, times RFC 3339,
+//! as on Docker's wire.
 
 pub mod container_spec;
+mod decode;
 pub mod exec;
+pub mod extensions;
 pub mod image;
 pub mod network;
 pub mod node;
@@ -18,7 +21,7 @@ pub mod volume;
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serializer};
+use serde::Serializer;
 
 /// `Labels` and every other map of texts, in the order Docker prints them.
 pub type Labels = BTreeMap<String, String>;
@@ -27,6 +30,32 @@ pub type Labels = BTreeMap<String, String>;
 /// of `omit` only when they are not; a name after `=` is used instead of the field's own in
 /// PascalCase. The order is the one in which Docker writes them.
 macro_rules! engine {
+    (@name $field:ident) => { stringify!($field) };
+    (@name $field:ident $json:literal) => { $json };
+    (@decode $name:ident $($field:ident $($json:literal)?,)*) => {
+        impl $crate::model::engine::decode::Object for $name {
+            const NAME: &'static str = stringify!($name);
+            const FIELDS: &'static [&'static str] = &[$(engine!(@name $field $($json)?)),*];
+
+            fn read<'de, M>(&mut self, field: &str, map: &mut M) -> Result<(), M::Error>
+            where
+                M: serde::de::MapAccess<'de>,
+            {
+                match field {
+                    $(engine!(@name $field $($json)?) => {
+                        $crate::model::engine::decode::value(&mut self.$field, map)
+                    })*
+                    _ => $crate::model::engine::decode::skip(map),
+                }
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                $crate::model::engine::decode::object(from)
+            }
+        }
+    };
     ($(
         $(#[$meta:meta])*
         $name:ident {
@@ -38,15 +67,14 @@ macro_rules! engine {
         }
     )*) => { $(
         $(#[$meta])*
-        #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-        #[serde(default, rename_all = "PascalCase")]
+        #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
+        #[serde(rename_all = "PascalCase")]
         #[allow(missing_docs, reason = "the fields are those of the Docker Engine API")]
         pub struct $name {
             $($(
                 $(#[$fm])*
                 #[serde(
                     $(rename = $fj,)?
-                    deserialize_with = "crate::model::engine::nullable",
                     skip_serializing_if = "crate::model::engine::unset"
                 )]
                 pub $f: $ft,
@@ -54,32 +82,24 @@ macro_rules! engine {
             $(
                 $(
                     $(#[$am])*
-                    #[serde($(rename = $aj,)? deserialize_with = "crate::model::engine::nullable")]
+                    $(#[serde(rename = $aj)])?
                     pub $a: $at,
                 )*
                 $($(
                     $(#[$om])*
                     #[serde(
                         $(rename = $oj,)?
-                        deserialize_with = "crate::model::engine::nullable",
                         skip_serializing_if = "crate::model::engine::unset"
                     )]
                     pub $o: $ot,
                 )*)?
             )*
         }
+
+        engine!(@decode $name $($($f $($fj)?,)*)? $($($a $($aj)?,)* $($($o $($oj)?,)*)?)*);
     )* };
 }
 pub(crate) use engine;
-
-/// `null` counts as missing: Go writes it for every empty list and map.
-fn nullable<'de, D, T>(from: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Default + Deserialize<'de>,
-{
-    Option::deserialize(from).map(Option::unwrap_or_default)
-}
 
 /// A number without a fraction as Go writes it: `0`, not `0.0`.
 fn short<S: Serializer>(number: &f64, to: S) -> Result<S::Ok, S::Error> {

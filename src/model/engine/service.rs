@@ -40,12 +40,10 @@ engine! {
         }
     }
 
-    /// How many tasks; one field is set. Go takes keys in any case, and docker-py writes these two small.
+    /// How many tasks; one field is set.
     ServiceMode {
         omit {
-            #[serde(alias = "replicated")]
             replicated: Option<ReplicatedService>,
-            #[serde(alias = "global")]
             global: Option<Empty>,
             replicated_job: Option<ReplicatedJob>,
             global_job: Option<Empty>,

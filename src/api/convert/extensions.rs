@@ -1,0 +1,86 @@
+//! Preserves skep's own fields of a service when a client that does not know them updates it.
+//!
+//! An update replaces the whole spec, and Docker's clients send back only the fields they know. So
+//! an extension that is absent from the request keeps its value, and an empty one is removed.
+
+use crate::model::engine::extensions::{PortExtensions, ServiceExtensions};
+use crate::model::engine::service::{self as json, PortConfig};
+use crate::model::service::ServiceSpec;
+
+/// Ways to pair a requested port with a current one, best first. A port keeps its extensions as
+/// long as one of its two numbers stays, so renumbering it does not lift an address restriction.
+const PAIRINGS: [fn(&PortConfig, &PortConfig) -> bool; 4] = [
+    |new, old| is_same(new, old) && new.host_ip == old.host_ip && new.interface == old.interface,
+    is_same,
+    |new, old| new.published_port != 0 && new.published_port == old.published_port,
+    |new, old| new.target_port == old.target_port,
+];
+
+/// Copies the extensions that the client has not `sent` from `current` into `request`.
+pub fn preserve(request: &mut json::ServiceSpec, sent: &ServiceExtensions, current: &ServiceSpec) {
+    let (new, old) = (&mut request.task_template, super::container::task_spec(&current.task));
+    if sent.task_template.on_disconnect.is_none() {
+        new.on_disconnect = old.on_disconnect;
+    }
+    if sent.task_template.container_spec.devices.is_none()
+        && let (Some(new), Some(old)) = (&mut new.container_spec, old.container_spec)
+    {
+        new.devices = old.devices;
+    }
+    if let Some(endpoint) = &mut request.endpoint_spec {
+        let old = current.endpoint.ports.iter().map(super::service::port).collect();
+        preserve_ports(&mut endpoint.ports, &sent.endpoint_spec.ports, old);
+    }
+}
+
+fn preserve_ports(ports: &mut Vec<PortConfig>, sent: &[PortExtensions], mut old: Vec<PortConfig>) {
+    let mut paired: Vec<Option<PortConfig>> = vec![None; ports.len()];
+    for matches in PAIRINGS {
+        for (new, pair) in ports.iter().zip(&mut paired).filter(|(_, pair)| pair.is_none()) {
+            let at = old.iter().position(|old| protocol(new) == protocol(old) && matches(new, old));
+            *pair = at.map(|at| old.remove(at));
+        }
+    }
+    for ((new, sent), pair) in std::mem::take(ports).into_iter().zip(sent).zip(paired) {
+        let Some(pair) = pair else {
+            ports.push(new);
+            continue;
+        };
+        ports.push(inherit(&new, sent, &pair));
+        // Ports that differ only in their address look like duplicates to Docker, which merges them.
+        if sent.host_ip.is_none() && sent.interface.is_none() {
+            let merged = old.extract_if(.., |old| {
+                is_same(old, &pair)
+                    && (old.host_ip != pair.host_ip || old.interface != pair.interface)
+            });
+            ports.extend(merged.map(|old| inherit(&new, sent, &old)));
+        }
+    }
+}
+
+/// `new` with the extensions of `old` that were not sent. `HostIP` and `Interface` exclude each
+/// other, as do `Source` and `ProxyProtocol`: setting one removes the other.
+fn inherit(new: &PortConfig, sent: &PortExtensions, old: &PortConfig) -> PortConfig {
+    let choose = |sent: &Option<String>, alternative: &str, old: &str| match sent {
+        Some(value) => value.clone(),
+        None if alternative.is_empty() => old.to_owned(),
+        None => String::new(),
+    };
+    PortConfig {
+        host_ip: choose(&sent.host_ip, &new.interface, &old.host_ip),
+        interface: choose(&sent.interface, &new.host_ip, &old.interface),
+        source: choose(&sent.source, &new.proxy_protocol, &old.source),
+        proxy_protocol: choose(&sent.proxy_protocol, &new.source, &old.proxy_protocol),
+        ..new.clone()
+    }
+}
+
+/// Whether Docker regards two ports as the same.
+fn is_same(a: &PortConfig, b: &PortConfig) -> bool {
+    let key = |it: &PortConfig| (it.published_port, it.target_port, it.publish_mode == "host");
+    protocol(a) == protocol(b) && key(a) == key(b)
+}
+
+fn protocol(port: &PortConfig) -> &str {
+    if port.protocol.is_empty() { "tcp" } else { &port.protocol }
+}

@@ -1,0 +1,39 @@
+//! The fields of a service spec that Docker does not have.
+//!
+//! An update request is also decoded into these structs, which distinguish a field that is absent
+//! from one that is empty. Add every new extension here and in `api::convert::extensions`, or
+//! Docker's clients will remove it on each update.
+
+use super::{Empty, engine};
+
+engine! {
+    /// The extensions in a `ServiceSpec`.
+    ServiceExtensions {
+        omit { task_template: TaskExtensions, endpoint_spec: EndpointExtensions }
+    }
+
+    /// The extensions in a `TaskSpec`.
+    TaskExtensions {
+        omit { container_spec: ContainerExtensions, on_disconnect: Option<String> }
+    }
+
+    /// The extensions in a `ContainerSpec`.
+    ContainerExtensions {
+        omit { devices: Option<Vec<Empty>> }
+    }
+
+    /// The extensions in an `EndpointSpec`.
+    EndpointExtensions {
+        omit { ports: Vec<PortExtensions> }
+    }
+
+    /// The extensions in a `PortConfig`.
+    PortExtensions {
+        omit {
+            host_ip: Option<String> = "HostIP",
+            interface: Option<String>,
+            source: Option<String>,
+            proxy_protocol: Option<String>,
+        }
+    }
+}
