@@ -94,6 +94,7 @@ impl Host {
         let net = Net::open(NetConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
+            allow_transit: options.ip_forward_no_drop,
         })
         .map_err(|err| Fatal::new("cannot set up networking", err))?;
         let net = Arc::new(net);

@@ -36,6 +36,10 @@ pub struct Options {
     /// file of PEM certificates that registries may be signed by, besides the system's
     #[argh(option)]
     pub registry_ca: Option<PathBuf>,
+    /// let this machine route between its other interfaces (for Docker or a VPN) although it was skep
+    /// that enabled IP forwarding
+    #[argh(switch)]
+    pub ip_forward_no_drop: bool,
     /// label KEY=VALUE of this node's engine; may be repeated
     #[argh(option)]
     pub label: Vec<String>,
@@ -134,15 +138,17 @@ impl Options {
     }
 }
 
-/// Refuses a flag that is not known, in Docker's words. All flags but `--help` have a value.
+/// Refuses a flag that is not known, in Docker's words.
 fn check_flags(words: &[&str]) -> Result<(), String> {
     let known = || Options::get_args_info().flags.iter().filter(|flag| !flag.hidden);
     let mut rest = words.iter();
     while let Some(word) = rest.next() {
         let hidden = matches!(*word, "--failpoint" | "--clock-offset");
         let found = known().any(|flag| flag.long == *word) || *word == "-H" || hidden;
+        let is_switch = known().any(|flag| flag.long == *word && flag.kind == argh::FlagInfoKind::Switch);
         let why = match word.strip_prefix("--") {
             _ if matches!(*word, "--help" | "-h") => return Ok(()),
+            _ if is_switch => continue,
             _ if found && rest.next().is_some() => continue,
             _ if found => format!("flag needs an argument: {word}"),
             Some(name) => {

@@ -2,6 +2,7 @@
 //! network namespace, and a directory that holds the pins.
 
 mod firewall;
+mod forwarding;
 mod isolation;
 mod mesh;
 
@@ -44,7 +45,11 @@ impl Root {
     }
 
     fn config(&self) -> NetConfig {
-        NetConfig { data_root: self.0.join("data"), exec_root: self.0.join("exec") }
+        NetConfig {
+            data_root: self.0.join("data"),
+            exec_root: self.0.join("exec"),
+            allow_transit: false,
+        }
     }
 
     fn open(&self) -> Net {
@@ -402,6 +407,8 @@ fn what_is_in_the_way_is_told() {
 #[test]
 fn a_hundred_tasks_come_and_go() {
     machine(|root| {
+        // Otherwise the first task adds the transit rule, which stays.
+        fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
         let net = root.open();
         let before = (traces(), descriptors(root));
         let start = Instant::now();

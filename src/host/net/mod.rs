@@ -24,6 +24,7 @@
 mod error;
 pub mod files;
 mod foreign;
+mod forwarding;
 mod names;
 mod netns;
 mod nft;
@@ -38,7 +39,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::{fs, io, thread};
+use std::{fs, thread};
 
 pub use error::NetError;
 pub use files::{
@@ -76,6 +77,8 @@ pub struct NetConfig {
     pub data_root: PathBuf,
     /// Holds `netns/TASK`.
     pub exec_root: PathBuf,
+    /// Lets the node route between its other interfaces after the daemon has enabled forwarding.
+    pub allow_transit: bool,
 }
 
 /// One address of a task.
@@ -166,6 +169,7 @@ impl Net {
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mtu = steps::uplink_mtu(&mut socket).map_err(NetError::Host)?.min(MTU_MAX);
         let net = Self { config, names, nft, mtu, table: Mutex::default() };
+        net.recover_forwarding()?;
         net.replace_table(&mut socket, &mut net.lock())?;
         Ok(net)
     }
@@ -176,6 +180,7 @@ impl Net {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.let_forwarded(&self.lock());
         warnings.extend(self.hidden());
+        warnings.extend(self.transit_warning());
         warnings
     }
 
@@ -217,13 +222,13 @@ impl Net {
     /// What failed, and for which task.
     pub fn ensure_until(&self, task: &TaskNet, last: Step) -> Result<TaskEndpoint> {
         check(task)?;
-        self.forward_packets()?;
         let endpoint = TaskEndpoint {
             netns: self.netns_path(task.task),
             link: self.names.link(task.task),
             gateway: self.names.gateway,
         };
         let mut host = Socket::open().map_err(NetError::Host)?;
+        self.enable_forwarding(&mut host)?;
         let setup = steps::Setup { task, endpoint: &endpoint, mtu: self.mtu, last };
         let from_inside = Socket::open().map_err(NetError::Host)?;
         thread::scope(|scope| {
@@ -317,6 +322,7 @@ impl Net {
         for route in socket.routes().map_err(NetError::Host)?.iter().filter(|r| self.is_guard(r)) {
             routes = routes.and(socket.delete_route(route).map(|_| ()).map_err(NetError::Host));
         }
+        let restored = self.restore_forwarding();
         let text = render_teardown(&self.names);
         let removed = self.nft.apply("remove the table", &text).map_err(NetError::Nft);
         let closed = self.forward_no_more().map_err(NetError::Nft);
@@ -326,7 +332,7 @@ impl Net {
             .and(removed)
             .and(closed)
             .and(undelivered)
-            .and_then(|()| self.restore_forwarding())
+            .and(restored)
     }
 
     /// Puts the table back if another program has flushed it; true if it was gone.
@@ -355,40 +361,6 @@ impl Net {
         failpoint::hit(Point::NetShutOut);
         let deleted = socket.delete_link(&link.name).map_err(NetError::Host);
         ruled.and(deleted.map(|_| ()))
-    }
-
-    /// Turns packet forwarding on and remembers what it was. The one setting that is not of our own
-    /// links: replies come in by the host's uplink, and the kernel asks that link.
-    fn forward_packets(&self) -> Result<()> {
-        let previous = sysctl::read("ipv4/ip_forward").map_err(NetError::Sysctl)?;
-        if previous == "1" {
-            return Ok(());
-        }
-        let path = self.forwarding_file();
-        fs::write(&path, &previous).map_err(|source| NetError::File {
-            doing: "write",
-            path,
-            source,
-        })?;
-        sysctl::set("ipv4/ip_forward", "1").map_err(NetError::Sysctl)
-    }
-
-    fn restore_forwarding(&self) -> Result<()> {
-        let path = self.forwarding_file();
-        let previous = match fs::read_to_string(&path) {
-            Ok(previous) => previous,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(source) => return Err(NetError::File { doing: "read", path, source }),
-        };
-        let tables = self.nft.list(&["tables"]).map_err(NetError::Nft)?;
-        if !tables.lines().any(|line| line.starts_with("table inet skep")) {
-            sysctl::set("ipv4/ip_forward", &previous).map_err(NetError::Sysctl)?;
-        }
-        fs::remove_file(&path).map_err(|source| NetError::File { doing: "remove", path, source })
-    }
-
-    fn forwarding_file(&self) -> PathBuf {
-        self.config.exec_root.join("net").join("ip_forward")
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {

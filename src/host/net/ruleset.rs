@@ -1,7 +1,7 @@
 //! The text of the daemon's one nft table, and of its small changes. Pure.
 //!
 //! Every rule names the daemon's own links: what passes between other links of the machine, those
-//! of another daemon included, is never judged here.
+//! of another daemon included, is left to `forwarding`.
 //!
 //! A task's packet to a task beside it on the same network goes straight to it, where that is a
 //! network whose tasks reach each other. Behind an internal one nothing else is reached but the

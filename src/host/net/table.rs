@@ -129,7 +129,7 @@ impl Net {
             }
         }
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
-        let text = render(&self.names, &state);
+        let text = render(&self.names, &state) + &self.transit_rules();
         table.wanted = true;
         self.nft.apply("make the table", &text).map_err(NetError::Nft)?;
         self.let_forwarded(table).iter().for_each(|warning| log::warn!("{warning}"));

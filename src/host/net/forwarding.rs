@@ -1,0 +1,136 @@
+//! Enables IPv4 forwarding for tasks without turning the node into a router.
+//!
+//! `ip_forward` applies to all interfaces. If the daemon is the one that enables it, the daemon also
+//! drops transit traffic: forwarded packets that neither come from nor go to a task. A machine that
+//! was already forwarding is left alone.
+//!
+//! A marker file in the exec root records that skep enabled forwarding, so the rule survives a
+//! restart or an upgrade of the daemon. The rule is installed before forwarding is enabled and
+//! removed after it is disabled.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use super::{Net, NetError, Result, sysctl};
+use crate::host::netlink::Socket;
+
+const SETTING: &str = "ipv4/ip_forward";
+
+/// The chain of the daemon's table that drops transit traffic.
+const CHAIN: &str = "skep_transit";
+
+impl Net {
+    /// Enables forwarding if it is disabled.
+    pub(super) fn enable_forwarding(&self, socket: &mut Socket) -> Result<()> {
+        if is_enabled()? {
+            return Ok(());
+        }
+        let mut table = self.lock();
+        // Another task may have enabled it while this one waited for the lock.
+        if is_enabled()? {
+            return Ok(());
+        }
+        self.write_marker()?;
+        self.replace_table(socket, &mut table)?;
+        sysctl::set(SETTING, "1").map_err(NetError::Sysctl)
+    }
+
+    /// Reconciles the marker with the kernel when the daemon starts. The chain proves that skep
+    /// enabled forwarding even if the marker is in another exec root, as during `skep uninstall`.
+    pub(super) fn recover_forwarding(&self) -> Result<()> {
+        if !is_enabled()? {
+            return self.remove_marker();
+        }
+        if !self.marker().exists()
+            && self.nft.list(&["chains", "inet"]).map_err(NetError::Nft)?.contains(CHAIN)
+        {
+            self.write_marker()?;
+        }
+        Ok(())
+    }
+
+    /// Disables forwarding if skep enabled it, unless another daemon or the user relies on it.
+    pub(super) fn restore_forwarding(&self) -> Result<()> {
+        if self.drops_transit() {
+            let tables = self.nft.list(&["tables"]).map_err(NetError::Nft)?;
+            let mut names =
+                tables.lines().filter_map(|it| it.strip_prefix("table inet ")?.split(' ').next());
+            if !names.any(|name| name.starts_with("skep") && name != self.names.table) {
+                sysctl::set(SETTING, "0").map_err(NetError::Sysctl)?;
+            }
+        }
+        self.remove_marker()
+    }
+
+    /// The addition to the daemon's table that drops transit traffic; empty if that is allowed.
+    ///
+    /// `sk*` matches the task links of every daemon on the machine. With `br_netfilter` loaded,
+    /// frames that a bridge switches pass this hook too, regardless of `ip_forward`, and must not be
+    /// dropped. They enter and leave by the same bridge; nft can only test that through a set.
+    pub(super) fn transit_rules(&self) -> String {
+        if !self.drops_transit() {
+            return String::new();
+        }
+        let table = &self.names.table;
+        format!(
+            r#"table inet {table} {{
+	set bridges {{
+		type iface_index . iface_index
+		flags dynamic
+	}}
+	chain {CHAIN} {{
+		type filter hook forward priority filter; policy accept;
+		iifname "sk*" accept
+		oifname "sk*" accept
+		meta iifkind "bridge" add @bridges {{ iif . iif }} iif . oif @bridges accept
+		meta nfproto ipv4 counter drop
+	}}
+}}
+"#
+        )
+    }
+
+    /// A warning once transit traffic has been dropped: another program may need forwarding.
+    pub(super) fn transit_warning(&self) -> Option<String> {
+        if !self.drops_transit() {
+            return None;
+        }
+        let chain = self.nft.list(&["chain", "inet", &self.names.table, CHAIN]).ok()?;
+        let (_, count) = chain.split_once("counter packets ")?;
+        (!count.starts_with("0 ")).then(|| {
+            "this node has dropped packets that it was asked to route between other interfaces, \
+             because skep enabled IP forwarding for its tasks only (if Docker, a VPN or a hotspot \
+             needs routing here, start the daemon with --ip-forward-no-drop, or set \
+             net.ipv4.ip_forward=1 in /etc/sysctl.d and reboot)"
+                .to_owned()
+        })
+    }
+
+    fn drops_transit(&self) -> bool {
+        !self.config.allow_transit && self.marker().exists()
+    }
+
+    /// The file holds the previous value of the setting, which older releases read after a rollback.
+    fn write_marker(&self) -> Result<()> {
+        let path = self.marker();
+        fs::write(&path, "0").map_err(|source| NetError::File { doing: "write", path, source })
+    }
+
+    fn remove_marker(&self) -> Result<()> {
+        let path = self.marker();
+        match fs::remove_file(&path) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(NetError::File { doing: "remove", path, source })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn marker(&self) -> PathBuf {
+        self.config.exec_root.join("net").join("ip_forward")
+    }
+}
+
+fn is_enabled() -> Result<bool> {
+    Ok(sysctl::read(SETTING).map_err(NetError::Sysctl)? != "0")
+}

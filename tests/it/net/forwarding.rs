@@ -1,0 +1,129 @@
+//! Enabling IP forwarding for tasks does not turn the node into a router.
+
+use super::*;
+use crate::node::Node;
+
+const SETTING: &str = "/proc/sys/net/ipv4/ip_forward";
+const LAN_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
+
+/// Another machine, connected to the node's interface `link`.
+struct Neighbour(Root);
+
+impl Neighbour {
+    fn new(link: &str, address: &str) -> Self {
+        let new = Self(Root::new());
+        let netns = new.netns();
+        File::create(&netns).unwrap();
+        inside_new(&netns);
+        sh(&format!("ip link add {link} up type veth peer name eth0 netns {}", netns.display()));
+        inside(&netns, || sh(&format!("ip addr add {address}/24 dev eth0 && ip link set eth0 up")));
+        new
+    }
+
+    /// A machine on a second network that uses the node as its router to the LAN.
+    fn behind_node(root: &Root, ip_forward: &str) -> Self {
+        fs::write(SETTING, ip_forward).unwrap();
+        inside(&cable(root), || sh("ip route add default via 192.0.2.1"));
+        let new = Self::new("side0", "198.51.100.9");
+        sh("ip addr add 198.51.100.1/24 dev side0");
+        inside(&new.netns(), || sh("ip route add default via 198.51.100.1"));
+        new
+    }
+
+    fn netns(&self) -> PathBuf {
+        self.0.0.join("outside")
+    }
+
+    fn is_routed(&self) -> bool {
+        inside(&self.netns(), || dial(LAN_SERVER, 80)).is_some()
+    }
+}
+
+fn assert_reaches(netns: &Path, server: Ipv4Addr) {
+    inside(netns, || mesh::hear(server, 80)).unwrap();
+}
+
+fn is_forwarding() -> bool {
+    fs::read_to_string(SETTING).unwrap() == "1\n"
+}
+
+#[test]
+fn transit_traffic_is_dropped_until_the_user_opts_out() {
+    machine(|root| {
+        let neighbour = Neighbour::behind_node(root, "0");
+        let net = root.open();
+        assert_reaches(&up(&net, 2, &[1]).netns, LAN_SERVER);
+        assert_eq!(net.warnings(), [""; 0]);
+        assert!(!neighbour.is_routed());
+        assert!(net.warnings().concat().contains("--ip-forward-no-drop"));
+
+        sh("nft flush ruleset");
+        assert!(net.repair_table().unwrap());
+        assert!(!neighbour.is_routed(), "after a firewall reload");
+
+        let opt_out = || Net::open(NetConfig { allow_transit: true, ..root.config() }).unwrap();
+        opt_out();
+        assert_reaches(&neighbour.netns(), LAN_SERVER);
+        root.open();
+        assert!(!neighbour.is_routed(), "after a restart without the opt-out");
+        opt_out().teardown_all().unwrap();
+        assert!(is_forwarding(), "the user's routing continues after the node leaves");
+    });
+}
+
+#[test]
+fn a_machine_that_was_a_router_stays_one() {
+    machine(|root| {
+        let neighbour = Neighbour::behind_node(root, "1");
+        let net = root.open();
+        up(&net, 2, &[1]);
+        assert_reaches(&neighbour.netns(), LAN_SERVER);
+        net.teardown_all().unwrap();
+        assert!(is_forwarding());
+    });
+}
+
+#[test]
+fn an_upgrade_adds_the_rule_and_an_uninstall_disables_forwarding() {
+    machine(|root| {
+        // The first release enabled forwarding and wrote this file, but installed no rule.
+        let neighbour = Neighbour::behind_node(root, "1");
+        fs::create_dir_all(root.0.join("exec/net")).unwrap();
+        fs::write(root.0.join("exec/net/ip_forward"), "0").unwrap();
+        root.open();
+        assert!(!neighbour.is_routed());
+
+        // `skep uninstall` does not know the exec root of a daemon that has crashed.
+        let config = NetConfig { exec_root: root.0.join("unknown"), ..root.config() };
+        Net::open(config).unwrap().teardown_all().unwrap();
+        assert!(!is_forwarding());
+    });
+}
+
+#[test]
+fn traffic_within_a_bridge_passes_but_does_not_leave_it() {
+    machine(|root| {
+        let neighbour = Neighbour::behind_node(root, "0");
+        up(&root.open(), 2, &[1]);
+        let other = Neighbour::new("side1", "198.51.100.8");
+        serve(&other.netns(), 80);
+        sh("ip addr flush dev side0 && ip link add br0 up type bridge && \
+            ip link set side0 master br0 && ip link set side1 master br0 && \
+            ip addr add 198.51.100.1/24 dev br0");
+        assert_reaches(&neighbour.netns(), Ipv4Addr::new(198, 51, 100, 8));
+        assert!(!neighbour.is_routed());
+    });
+}
+
+#[test]
+fn the_daemon_flag_disables_the_rule() {
+    for (flags, drops) in [(&[][..], true), (&["--ip-forward-no-drop"], false)] {
+        let node = Node::start_with(flags);
+        let netns = Path::new("/run/netns").join(&node.netns);
+        inside(&netns, || fs::write(SETTING, "0")).unwrap();
+        node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
+        node.ok(&["service", "create", "-d", "--name", "web", "skep/hello"]);
+        node.wait_running("web", 1);
+        assert_eq!(inside(&netns, || sh("nft list chains")).contains("skep_transit"), drops);
+    }
+}
