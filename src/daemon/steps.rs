@@ -225,13 +225,32 @@ impl Steps {
             made?;
             self.still_open()?;
             let opened = on_net(Net::open_task)?;
+            let redirected = side(scope, move || {
+                if let Some(net) = net.as_ref() {
+                    self.redirect_ports(net, prepare);
+                }
+            })?;
             let created = self.runtime.create(task);
+            joined(redirected)?;
             joined(opened)?.map_err(cannot)?;
             joined(recorded)?.map_err(|err| Failed::host(chain::text(&err)))?;
             created.map_err(Failed::starting)
         })?;
         drop(lease);
         Ok(Outcome::Prepared { check: checks::check(&prepare.task, Some(&image)) })
+    }
+
+    /// A failure does not reject the task: most servers work without the redirection, and kernels
+    /// forbid its rules in unprivileged containers.
+    fn redirect_ports(&self, net: &TaskNet, prepare: &Prepare) {
+        if let Err(err) = self.net.redirect_ports(net, &prepare.task.ports) {
+            log::warn!(
+                "the published ports of task {} work only on its first address (listen on 0.0.0.0, \
+                 and publish UDP ports with source=client): {}",
+                net.task,
+                chain::text(&err)
+            );
+        }
     }
 
     /// What the container is made from.

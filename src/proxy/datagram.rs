@@ -234,7 +234,7 @@ impl Engine {
             let server = if node.is_some() {
                 self.begin_datagrams(target, &picked, from.client)
             } else {
-                let source = self.borrowed(target, from.client.ip(), addr);
+                let source = self.datagram_source(target, from.client.ip(), addr);
                 socket::dial_datagram(addr, source).ok()
             };
             match server {

@@ -83,6 +83,25 @@ impl Engine {
         }
     }
 
+    /// The source address of a UDP session to a task of this node; `None` is the gateway's.
+    ///
+    /// A task on several networks that reaches itself through a virtual IP sees that IP as the
+    /// client. It would reply to the gateway from its address on its last network, which need not
+    /// be the address that the session is connected to.
+    pub(super) fn datagram_source(
+        &mut self,
+        target: Target,
+        client: IpAddr,
+        task: SocketAddr,
+    ) -> Option<Ipv4Addr> {
+        self.borrowed(target, client, task).or_else(|| match (target, client) {
+            (Target::Address { address, .. }, IpAddr::V4(client)) => {
+                (self.locals.networks(client).len() > 1).then_some(address)
+            }
+            _ => None,
+        })
+    }
+
     /// The address to dial a task of this node from; `None` is the gateway's.
     pub(super) fn borrowed(
         &mut self,

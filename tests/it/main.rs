@@ -29,6 +29,7 @@ mod networks;
 mod nginx;
 mod node;
 mod proxy;
+mod published_ports;
 mod pushed;
 mod runtime;
 mod service;

@@ -28,6 +28,7 @@ mod forwarding;
 mod names;
 mod netns;
 mod nft;
+mod ports;
 mod reach;
 mod ruleset;
 mod steps;

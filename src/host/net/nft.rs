@@ -1,7 +1,6 @@
 //! Runs `nft`: one transaction on its standard input, nothing else.
 //!
-//! The child inherits the calling thread's network namespace, so a caller never runs this from
-//! a thread that has entered a task's.
+//! The child inherits the calling thread's network namespace, and changes that namespace's rules.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -43,7 +42,7 @@ pub enum NftError {
     /// The kernel lacks what the table needs.
     #[error(
         "the kernel lacks a netfilter part that the table needs: nft says {said:?} (load or build \
-         nf_tables, nft_ct, nft_masq, nft_chain_nat, nft_socket and nft_tproxy)"
+         nf_tables, nft_ct, nft_masq, nft_nat, nft_chain_nat, nft_socket and nft_tproxy)"
     )]
     Kernel {
         /// The first line of what nft said.

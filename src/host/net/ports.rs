@@ -1,0 +1,125 @@
+//! Makes a published port work on any address of a task that has several.
+//!
+//! The proxy always connects to the task's first address. An nft table in the task's own namespace
+//! translates between that address and the one the server uses:
+//!
+//! - A new flow is redirected (DNAT) to the address that has a socket on the port. The first
+//!   address takes precedence.
+//! - A wildcard UDP socket replies from the source address of the route to the client, so a new flow
+//!   is redirected to that address. This also serves a server that calls `connect` on the socket.
+//! - A UDP reply from yet another address gets the first address as its source.
+//!
+//! Traffic between tasks is not translated, so a server bound to one network stays unreachable from
+//! the others. The table is deleted with the namespace.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::thread;
+
+use super::{Net, NetError, Result, TaskAddress, TaskNet, netns};
+use crate::model::network::Reach;
+use crate::model::service::{Port, Protocol};
+
+/// How long an idle UDP client is remembered; longer than the proxy keeps its session.
+const CLIENT_TIMEOUT_S: u32 = 120;
+
+impl Net {
+    /// Installs the table for a task's published ports. Call it after [`Net::link_task`].
+    /// Idempotent; does nothing for a task with one address or without ports.
+    ///
+    /// # Errors
+    /// When the namespace cannot be entered or nft rejects the table.
+    pub fn redirect_ports(&self, task: &TaskNet, ports: &[Port]) -> Result<()> {
+        let Some(table) = render(&task.addresses, ports, self.names.gateway) else { return Ok(()) };
+        let task = task.task;
+        let install = || {
+            netns::enter_or_create(&self.netns_path(task))
+                .map_err(|source| NetError::Netns { task, source })?;
+            self.nft.apply("redirect published ports", &table).map_err(NetError::Nft)
+        };
+        thread::scope(|scope| {
+            let thread = thread::Builder::new()
+                .name("netns".to_owned())
+                .spawn_scoped(scope, install)
+                .map_err(|source| NetError::Thread { task, source })?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+}
+
+/// The table as one transaction; `None` if the task needs none.
+///
+/// nft can only look up the socket for a packet's current destination, so the chain `find_socket`
+/// writes each candidate address into the packet and restores the first address if none matches.
+/// `socket transparent { 0, 1 }` means "a socket exists": unlike `socket wildcard`, it also matches
+/// when the lookup finds an earlier connection in TIME_WAIT.
+fn render(addresses: &[TaskAddress], ports: &[Port], gateway: Ipv4Addr) -> Option<String> {
+    let (primary, others) = addresses.split_first()?;
+    let (first, last) = (primary.address, others.last()?.address);
+    if ports.is_empty() {
+        return None;
+    }
+    let targets = ports.iter().map(|port| match port.protocol {
+        Protocol::Tcp => format!("tcp . {}", port.target),
+        Protocol::Udp => format!("udp . {}", port.target),
+    });
+    let targets = Vec::from_iter(targets.collect::<BTreeSet<_>>()).join(", ");
+    let not_from_peer = match primary.reach {
+        Reach::Apart => String::new(),
+        Reach::Joined | Reach::Internal => format!("ip saddr != {}", primary.subnet),
+    };
+    let published =
+        format!("iif != lo ip daddr {first} {not_from_peer} meta l4proto . th dport @targets");
+    let each = |rule: fn(&TaskAddress) -> String| {
+        others.iter().map(rule).collect::<Vec<_>>().join("\n\t\t")
+    };
+    let by_socket = each(|TaskAddress { address, .. }| {
+        format!("ip daddr set {address} socket transparent {{ 0, 1 }} dnat to {address}")
+    });
+    // Mirrors the routes of `Setup::configure_inside`.
+    let by_route = each(|it| format!("ip saddr {} dnat to {}", it.subnet, it.address));
+    let request = "ip saddr . udp sport . udp dport";
+    // Conntrack changes the source port of a reply that collides with a redirected flow.
+    let port = "ct original proto-src";
+    let reply = format!("ip daddr . udp dport . {port}");
+    let rewrite = format!("update @clients {{ {reply} }} ip saddr set {first} udp sport set {port}");
+    Some(format!(
+        r"add table ip skep_ports
+delete table ip skep_ports
+table ip skep_ports {{
+	set targets {{
+		type inet_proto . inet_service
+		elements = {{ {targets} }}
+	}}
+	set clients {{
+		type ipv4_addr . inet_service . inet_service
+		flags dynamic, timeout
+		timeout {CLIENT_TIMEOUT_S}s
+		gc-interval {CLIENT_TIMEOUT_S}s
+	}}
+	chain record_clients {{
+		type filter hook prerouting priority mangle; policy accept;
+		meta l4proto udp ct direction original {published} update @clients {{ {request} }}
+	}}
+	chain prerouting {{
+		type nat hook prerouting priority dstnat + 10; policy accept;
+		{published} goto find_socket
+	}}
+	chain find_socket {{
+		meta l4proto udp socket wildcard 1 goto follow_route
+		socket transparent {{ 0, 1 }} accept
+		{by_socket}
+		ip daddr set {first}
+	}}
+	chain follow_route {{
+		ip saddr {gateway} dnat to {last}
+		{by_route}
+	}}
+	chain postrouting {{
+		type filter hook postrouting priority srcnat + 10; policy accept;
+		meta l4proto udp ct direction original {reply} @clients {rewrite}
+	}}
+}}
+"
+    ))
+}
