@@ -6,14 +6,14 @@ use std::time::Instant;
 
 use nix::unistd::Pid;
 
-use super::error::{Doing, RuntimeError};
+use super::error::{Doing, RuntimeError, unless_absent};
 use super::overlay::{is_mounted, unmount};
 use super::shim_client::{ShimClient, is_final};
 use super::volume::{self, VolumeUser, is_user};
 use super::{Places, Runtime, SHIM_LIMIT, has_shim};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
-use crate::host::disk::is_full;
+use crate::host::disk::{Disk as _, HostDisk, is_full};
 use crate::host::failpoint::{Point, hit};
 use crate::host::tree::remove_tree;
 
@@ -55,6 +55,11 @@ impl Runtime {
         hit(Point::ContainerVolumesRemoved);
         let data = self.places(task).data;
         remove_tree(&data).doing("remove", &data)?;
+        // The worker releases the task's addresses next. A record that reappeared after a power cut
+        // would start a container on them.
+        if let Some(tasks) = data.parent() {
+            unless_absent(HostDisk.sync_dir(tasks)).doing("sync", tasks)?;
+        }
         hit(Point::ContainerDataRemoved);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! What is done to tasks: the next action of each, and what an action that ended means.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -22,6 +22,7 @@ impl Worker {
         let (mut gone, mut again) = (Vec::new(), false);
         let applied = self.routes.applied();
         let mut holders = holders(&self.tasks);
+        let pinned = PinnedAddresses::of(&self.tasks);
         for (id, machine) in &mut self.tasks {
             machine.wake = None;
             match next(machine, now.mono, applied) {
@@ -35,6 +36,8 @@ impl Worker {
                 // What had the address is on its way out, and its end comes back here.
                 Step::Act(Doing::Prepare) if !take_addresses(&mut holders, *id, machine) => {}
                 Step::Wait(at) => machine.wake = Some(at),
+                // Reporting the removal would release the addresses.
+                Step::Gone if !machine.gone && pinned.blocks_release(machine) => {}
                 Step::Gone => gone.push(*id),
                 Step::Act(doing) => {
                     let action = match doing {
@@ -129,6 +132,26 @@ fn addresses(machine: &Machine) -> impl Iterator<Item = Held> {
     machine.task.addresses.iter().map(|at| (at.network, at.address))
 }
 
+/// Addresses in stale task records, which the worker must not release yet.
+///
+/// All tasks of a chain have the same addresses, and a worker that restarts without a manager can
+/// start a container from the record of any of them. The worker is already rewriting or deleting
+/// each stale record, so an address is pinned only until that succeeds.
+pub(super) struct PinnedAddresses(BTreeSet<Held>);
+
+impl PinnedAddresses {
+    pub(super) fn of(tasks: &BTreeMap<TaskId, Machine>) -> Self {
+        let stale = tasks.values().filter(|machine| machine.has_stale_record());
+        let recorded = stale.flat_map(|machine| &machine.recorded_addresses);
+        Self(recorded.map(|at| (at.network, at.address)).collect())
+    }
+
+    /// Whether an address of this task is pinned.
+    pub(super) fn blocks_release(&self, machine: &Machine) -> bool {
+        addresses(machine).any(|at| self.0.contains(&at))
+    }
+}
+
 /// Whose addresses are on this machine. The managers give none out twice, but those that go on after
 /// a majority was given up do not know of all that was given out before.
 fn holders(tasks: &BTreeMap<TaskId, Machine>) -> BTreeMap<Held, TaskId> {
@@ -220,6 +243,7 @@ fn prepare(
         machine.set(TaskState::Preparing, now.wall, "preparing", String::new());
     }
     machine.kept = Some(machine.keeps());
+    machine.recorded_addresses.clone_from(&task.addresses);
     // From here on an end is that of the container that is made now.
     machine.exit = None;
     let networks = networks_of(&task, networks);

@@ -10,7 +10,7 @@ use super::health::{Check, Health};
 use super::io::{Exit, Found, FoundContainer};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service::{OnDisconnect, RestartCondition};
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::model::task::{Address, Task, TaskState, TaskStatus};
 
 /// First wait before an action that failed is tried again; doubles up to [`RETRY_MAX`].
 pub const RETRY_MIN: Span = Span::from_secs(1);
@@ -119,6 +119,9 @@ pub(super) struct Machine {
     pub(super) kept: Option<Kept>,
     /// What it said before the action that was begun last.
     pub(super) kept_before: Option<Kept>,
+    /// The addresses that the task was prepared or found with. `task` loses them when the managers
+    /// adopt a successor, but the record on disk has them until it is rewritten.
+    pub(super) recorded_addresses: Vec<Address>,
     /// When it was last seen to start, in this run.
     pub(super) started_at: Option<Time>,
     /// When it was seen to have ended, in this run.
@@ -173,6 +176,7 @@ impl Machine {
             uncovered: false,
             kept: None,
             kept_before: None,
+            recorded_addresses: Vec::new(),
             started_at: None,
             ended_at: None,
             status: task.status.clone(),
@@ -209,6 +213,7 @@ impl Machine {
         machine.own = found.own;
         let done = machine.task.desired >= TaskState::Shutdown;
         machine.kept = Some(Kept { done, ..machine.keeps() });
+        machine.recorded_addresses.clone_from(&found.task.addresses);
         machine.rebooted = found.rebooted;
         machine.check.clone_from(&found.check);
         machine.host = match &found.container {
@@ -318,6 +323,13 @@ impl Machine {
         let runs = self.host == Host::Running && self.stopping.is_none();
         let lives = runs && !self.is_leased();
         old && (lives || (self.keeps().done && self.host == Host::Cleaned))
+    }
+
+    /// The task is shut down or removed, but its record on disk may still say that it is wanted.
+    pub(super) fn has_stale_record(&self) -> bool {
+        let persisted = if self.doing.is_some() { self.kept_before } else { self.kept };
+        let unwanted = self.gone || self.task.desired >= TaskState::Shutdown;
+        unwanted && persisted.is_some_and(|record| !record.done)
     }
 
     pub(super) fn is_over(&self) -> bool {

@@ -52,6 +52,7 @@ mod walk_tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use self::act::PinnedAddresses;
 use self::chain::Chain;
 use self::io::{Config, Found, Input, Output, RefusedPort};
 use self::machine::{Doing, Host, Machine, Stopping, Wanted};
@@ -386,6 +387,7 @@ impl Worker {
             machine.assigned && machine.own.is_none() && machine.wanted() != Wanted::Gone
         };
         let bases = self.bases();
+        let pinned = PinnedAddresses::of(&self.tasks);
         for (id, machine) in self.tasks.iter_mut().filter(|(_, machine)| told(machine)) {
             if bases.contains(id) {
                 continue;
@@ -395,7 +397,8 @@ impl Worker {
                 self.report.statuses.push((*id, machine.status.clone()));
             }
             // Its record says so first: a crash behind this must not bring it back.
-            if machine.is_cleaned() && !machine.told_cleaned && !machine.is_to_remember() {
+            let persisted = !machine.is_to_remember() && !pinned.blocks_release(machine);
+            if machine.is_cleaned() && !machine.told_cleaned && persisted {
                 machine.told_cleaned = true;
                 self.report.cleaned.push(*id);
             }

@@ -485,3 +485,59 @@ fn an_open_port_is_tried_a_few_times_with_another_number_each() {
     assert_eq!(numbers.len(), tries + 1);
     assert!(lab.text.contains("a is rejected"), "{}", lab.text);
 }
+
+impl Lab {
+    /// Runs commands separated by `; ` and returns their output.
+    fn run_all(&mut self, commands: &str) -> String {
+        self.text.clear();
+        for command in commands.split("; ") {
+            self.run(command);
+        }
+        self.text.clone()
+    }
+
+    /// Task `a` failed while the worker was disconnected, and the worker reported its successor.
+    fn with_reported_successor() -> Self {
+        let mut lab = Self::new();
+        lab.run_all("assign a delay=1; did a prepared; did a started; lost; exited a 1");
+        lab.run_all("did a cleaned; advance 5; did a+1 prepared; did a+1 started; all");
+        lab
+    }
+}
+
+#[test]
+fn an_address_is_released_only_after_the_predecessors_record_is_persisted() {
+    let releases = [
+        ("exited a+1 1; did a+1 cleaned; did a+1 remembered", "a+1: address is free"),
+        (
+            "assign a+1 desired=remove; did a+1 signalled; exited a+1 0; did a+1 removed",
+            "a+1 is gone",
+        ),
+    ];
+    // The write to the record of `a` hangs or fails, and then succeeds.
+    let writes = [
+        ("adopt a", "did a remembered"),
+        ("adopt a; temporary a disk full", "advance 1; did a remembered"),
+        ("adopt a; temporary a disk full; removed a; advance 1", "did a removed"),
+        ("restart a=exited:1 a+1=running; all; adopt a", "did a cleaned; did a remembered"),
+    ];
+    for (end, release) in releases {
+        for (begin, finish) in writes {
+            let mut lab = Lab::with_reported_successor();
+            let before = lab.run_all(&format!("{begin}; did a+1 remembered; {end}"));
+            assert!(!before.contains(release), "released too early ({begin}):\n{before}");
+            let after = lab.run_all(finish);
+            assert!(after.contains(release), "not released ({begin}):\n{before}{after}");
+        }
+    }
+}
+
+#[test]
+fn an_address_reassigned_to_a_wanted_task_does_not_block_a_removal() {
+    let mut lab = Lab::new();
+    lab.run_all("assign a net=9; did a prepared; did a started; exited a 1; did a cleaned");
+    // The manager sent the removal before it received the release of the address.
+    lab.run_all("did a remembered; assign a net=9 desired=remove");
+    assert!(lab.run_all("assign b net=9").contains("b: prepare"));
+    assert!(lab.run_all("did a removed").contains("a is gone"));
+}
