@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::node::{Node, must};
+use crate::effort::time_budget;
 
 mod alone;
 mod crowd;
@@ -168,7 +169,7 @@ fn a_service_spreads_over_three_nodes_and_leaves_one_that_is_cut_off() {
 
     cluster.link(2, "down");
     let took = cluster.wait_state(0, 2, "down");
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    time_budget(took, Duration::from_secs(10));
     let cut = cluster.id(2);
     first.wait("six run elsewhere", || {
         let homes = homes(first, "web");
@@ -191,7 +192,7 @@ fn three_managers_go_on_without_their_leader_and_any_of_them_takes_a_write() {
     cluster.nodes[0].kill_daemon();
     let begun = Instant::now();
     cluster.nodes[1].ok(&["service", "update", "--detach", "--label-add", "a=b", "web"]);
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    time_budget(begun.elapsed(), Duration::from_secs(10));
     let seen = cluster.nodes[2].ok(&["service", "inspect", "--format", "{{.Spec.Labels}}", "web"]);
     assert!(seen.contains("a:b"), "{seen}");
     cluster.nodes[0].start_daemon();
@@ -267,7 +268,7 @@ fn a_join_that_cannot_be_says_why_and_leaves_nothing() {
         let begun = Instant::now();
         let said = second.fails(&["join", "--token", token, at]);
         assert!(said.err.contains(why), "{said:?}");
-        assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+        time_budget(begun.elapsed(), Duration::from_secs(20));
         for file in ["identity", "certificate", "managers"] {
             assert!(!second.data_root().join("node").join(file).exists(), "{file}");
         }
@@ -352,19 +353,14 @@ fn a_node_that_others_hear_is_not_down_although_its_leader_does_not() {
         add rule inet cut in ip saddr 10.9.0.3 drop
         add chain inet cut out { type filter hook output priority -10; }
         add rule inet cut out ip daddr 10.9.0.3 drop";
-    // One of three, as a busy machine may miss a beat.
-    let heard = (0..3).any(|_| {
-        must(first.command("nft").arg(rules));
-        let begun = Instant::now();
-        cluster.wait_state(0, 2, "unknown");
-        cluster.wait_state(0, 2, "down");
-        let took = begun.elapsed();
-        eprintln!("down after {took:?}");
-        must(first.command("nft").args(["delete", "table", "inet", "cut"]));
-        cluster.wait_state(0, 2, "ready");
-        took > Duration::from_secs(8)
-    });
-    assert!(heard, "down too soon: only its own link is cut");
+    let begun = Instant::now();
+    must(first.command("nft").arg(rules));
+    cluster.wait_state(0, 2, "unknown");
+    cluster.wait_state(0, 2, "down");
+    let took = begun.elapsed();
+    assert!(took > Duration::from_secs(8), "down after {took:?}: only its own link is cut");
+    must(first.command("nft").args(["delete", "table", "inet", "cut"]));
+    cluster.wait_state(0, 2, "ready");
 }
 
 #[test]
@@ -374,8 +370,8 @@ fn a_host_whose_firewall_hides_the_port_for_calls_is_not_down_with_its_daemon() 
         add chain inet cut in { type filter hook input priority -10; }
         add rule inet cut in tcp dport 2377 drop";
     must(cluster.nodes[1].command("nft").arg(rules));
-    cluster.nodes[1].kill_daemon();
     let begun = Instant::now();
+    cluster.nodes[1].kill_daemon();
     cluster.wait_state(0, 1, "unknown");
     cluster.wait_state(0, 1, "down");
     let took = begun.elapsed();
@@ -412,13 +408,14 @@ fn a_daemon_that_joins_can_be_stopped() {
         .args(["join", "--token", &token, "--listen-addr", "10.9.0.1:2378", "10.9.0.1:2377"])
         .spawn()
         .expect("join");
-    cluster.nodes[0].wait("it joins", || {
-        let refused = cluster.nodes[0].skep(&["init", "--advertise-addr", "10.9.0.1:2379"]);
-        refused.err.contains("joins a swarm just now").then_some(())
-    });
+    // An `init` before the join has started would succeed.
+    silent.set_nonblocking(true).expect("listener");
+    let _connection = cluster.nodes[0].wait("the daemon connects", || silent.accept().ok());
+    let refused = cluster.nodes[0].fails(&["init", "--advertise-addr", "10.9.0.1:2379"]);
+    assert!(refused.err.contains("joins a swarm just now"), "{refused:?}");
     let begun = Instant::now();
     cluster.nodes[0].stop_daemon();
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    time_budget(begun.elapsed(), Duration::from_secs(5));
     join.wait().expect("join");
     drop(silent);
 }

@@ -17,6 +17,7 @@ mod client;
 mod cluster;
 mod demo;
 mod disk;
+mod effort;
 mod flags;
 mod gossip;
 mod health;

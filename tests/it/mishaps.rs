@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use crate::effort::time_budget;
 use crate::node::{Node, must};
 use crate::service::{kill, task_pid};
 
@@ -193,7 +194,7 @@ fn the_daemon_may_open_as_many_files_as_it_can_and_containers_have_the_usual_lim
     node.stop_daemon();
     // As from a shell with limits of its own.
     let wrapper = node.dir.join("limited");
-    let text = format!("exec prlimit --nofile=600:5000 {} \"$@\"", crate::node::SKEP);
+    let text = format!("exec prlimit --nofile=600:5000 {} \"$@\"", crate::node::quoted_skep());
     crate::machine::script(&node, &wrapper, &text);
     node.program = wrapper;
     node.start_daemon();
@@ -230,7 +231,7 @@ fn pulls_from_a_dead_registry_do_not_hold_up_a_clean_stop() {
         (said.stdout.split(|byte| *byte == b'\n').count() > 2).then_some(())
     });
     let took = node.stop_daemon();
-    assert!(took < Duration::from_secs(5), "{took:?}");
+    time_budget(took, Duration::from_secs(5));
     for mut pull in pulls {
         assert!(!pull.wait().expect("pull").success());
     }
@@ -254,7 +255,7 @@ fn a_service_whose_image_does_not_come_is_gone_when_it_is_removed() {
         node.api("/tasks").as_array().is_some_and(Vec::is_empty).then_some(())
     });
     // One request to such a registry is waited for for half a minute, and tried again.
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    time_budget(begun.elapsed(), Duration::from_secs(20));
     drop(dead);
 }
 

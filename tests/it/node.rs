@@ -4,6 +4,8 @@
 //! test. Several run side by side.
 
 use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,6 +16,10 @@ pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
 /// Longest wait for anything in a test: the machines that run these are small and busy.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Bounds of the delay between two polls of a condition.
+const POLL_MIN: Duration = Duration::from_millis(20);
+const POLL_MAX: Duration = Duration::from_millis(150);
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
@@ -100,7 +106,7 @@ impl Node {
         let mut file = fs::File::create(ballast).expect("ballast");
         for chunk in [1 << 20, 4096, 1] {
             let zeros = vec![0_u8; chunk];
-            while std::io::Write::write_all(&mut file, &zeros).is_ok() {}
+            while file.write_all(&zeros).is_ok() {}
         }
     }
 
@@ -166,14 +172,7 @@ impl Node {
     pub(crate) fn wait_ready(&mut self) {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let ping = self
-                .command("curl")
-                .args(["-sf", "-m", "5", "--unix-socket"])
-                .arg(self.socket())
-                .arg("http://localhost/_ping")
-                .output()
-                .expect("curl");
-            if ping.status.success() {
+            if self.api_get("/_ping").is_ok_and(|body| body == "OK") {
                 return;
             }
             if let Some(daemon) = &mut self.daemon
@@ -246,7 +245,7 @@ impl Node {
         if let Some(mut daemon) = self.daemon.take() {
             let pid = nix::unistd::Pid::from_raw(i32::try_from(daemon.id()).expect("pid"));
             nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).expect("kill");
-            let status = daemon.wait().expect("wait");
+            let status = self.wait("the daemon exits", || daemon.try_wait().expect("wait"));
             assert!(status.success(), "a clean stop ended by {status}:\n{}", self.daemon_log());
         }
         begun.elapsed()
@@ -283,15 +282,19 @@ impl Node {
 
     /// A GET on the daemon's socket, as JSON.
     pub(crate) fn api(&self, path: &str) -> serde_json::Value {
-        let output = Command::new("curl")
-            .args(["-s", "-m", "30", "--unix-socket"])
-            .arg(self.socket())
-            .arg(format!("http://localhost{path}"))
-            .output()
-            .expect("curl");
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|err| {
-            panic!("{path}: {err}: {}", String::from_utf8_lossy(&output.stdout))
-        })
+        let body = self.api_get(path).unwrap_or_else(|err| panic!("{path}: {err}"));
+        serde_json::from_str(&body).unwrap_or_else(|err| panic!("{path}: {err}: {body}"))
+    }
+
+    /// The response body of a GET. Tests poll with this, and a curl process per poll would use more
+    /// CPU than the daemon. HTTP/1.0 rules out chunked responses.
+    fn api_get(&self, path: &str) -> io::Result<String> {
+        let mut stream = UnixStream::connect(self.socket())?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
+        let response = io::read_to_string(stream)?;
+        let (_, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok(body.to_owned())
     }
 
     /// Tasks of a service in a state, newest information.
@@ -314,6 +317,7 @@ impl Node {
     pub(crate) fn wait<T>(&self, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         loop {
+            let probe_start = Instant::now();
             if let Some(found) = probe() {
                 return found;
             }
@@ -323,7 +327,8 @@ impl Node {
                 self.skep(&["service", "ls"]).out,
                 self.daemon_log()
             );
-            pause();
+            // Expensive probes run less often, which leaves CPU for the daemons.
+            std::thread::sleep((3 * probe_start.elapsed()).clamp(POLL_MIN, POLL_MAX));
         }
     }
 
@@ -458,6 +463,11 @@ fn sweep_cgroups(dir: &Path, left: &mut Vec<String>) {
     }
 }
 
+/// [`SKEP`] as one word of a shell script.
+pub(crate) fn quoted_skep() -> String {
+    format!("'{}'", SKEP.replace('\'', r"'\''"))
+}
+
 /// Runs a command that must succeed.
 pub(crate) fn must(command: &mut Command) -> Output {
     let output = command.output().unwrap_or_else(|err| panic!("{command:?}: {err}"));
@@ -467,5 +477,5 @@ pub(crate) fn must(command: &mut Command) -> Output {
 
 /// Between two looks at a condition that has a deadline.
 pub(crate) fn pause() {
-    std::thread::sleep(Duration::from_millis(20));
+    std::thread::sleep(POLL_MIN);
 }

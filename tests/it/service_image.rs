@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use crate::busybox::busybox_archive;
+use crate::effort::time_budget;
 use crate::node::{Node, must};
 use crate::pushed::{Registry, push};
 
@@ -112,7 +113,7 @@ fn a_registry_that_never_answers_holds_up_nothing_but_its_own_tasks() {
     let begun = Instant::now();
     node.ok(&["service", "create", "-q", "-d", "--name", "live", "busybox:test", "sleep", "1000"]);
     node.wait_running("live", 1);
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    time_budget(begun.elapsed(), Duration::from_secs(20));
     assert_eq!(node.tasks("dead0", "preparing").len(), 1, "its pull goes on meanwhile");
     drop(dead);
 }

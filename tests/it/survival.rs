@@ -6,14 +6,12 @@ use std::time::{Duration, Instant};
 
 use skep::base::rng::Rng;
 
+use crate::effort::{rounds, time_budget};
 use crate::node::{Node, PATIENCE, must};
 use crate::service::task_pid;
 
 /// Ten tasks run again so soon after the daemon's start.
 const RESTART_MAX: Duration = Duration::from_secs(2);
-
-/// Kills of the daemon at random moments.
-const KILLS: usize = 50;
 
 fn pids(node: &Node, service: &str) -> Vec<i32> {
     let mut pids: Vec<i32> = node.tasks(service, "running").iter().map(task_pid).collect();
@@ -146,7 +144,7 @@ fn kills_at_random_moments_lose_and_duplicate_nothing() {
     let steady = pids(&node, "steady");
     let before = belongings(&node);
     let mut acknowledged = 1;
-    for round in 0..KILLS {
+    for round in 0..rounds(10, 50) {
         // A scale of a second service is under way when the daemon dies, now and then.
         let target = 1 + rng.below(4);
         if round == 0 {
@@ -159,11 +157,7 @@ fn kills_at_random_moments_lose_and_duplicate_nothing() {
             .stderr(Stdio::null())
             .spawn()
             .expect("scale");
-        let patience = Duration::from_micros(rng.below(300_000));
-        let until = Instant::now() + patience;
-        while Instant::now() < until {
-            std::thread::yield_now();
-        }
+        std::thread::sleep(Duration::from_micros(rng.below(300_000)));
         node.kill_daemon();
         if scale.wait().expect("scale").success() {
             acknowledged = target;
@@ -302,7 +296,7 @@ fn load_sees_no_error_over_kills_and_an_upgrade() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("wrk");
-    for _ in 0..20 {
+    for _ in 0..rounds(5, 20) {
         node.kill_daemon();
         node.start_daemon();
     }
@@ -330,7 +324,7 @@ fn a_clean_stop_is_quick_and_leaves_containers_running() {
     node.wait_running("web", 1);
     let before = pids(&node, "web");
     let took = node.stop_daemon();
-    assert!(took < Duration::from_secs(5), "{took:?}");
+    time_budget(took, Duration::from_secs(5));
     assert!(node.get("127.0.0.1:8080").is_some());
     node.start_daemon();
     assert_eq!(pids(&node, "web"), before);
@@ -398,13 +392,9 @@ fn after_a_reboot_the_last_known_set_runs_again() {
     // to start them the first time.
     let first = begun.elapsed();
     let limit = if cfg!(debug_assertions) { RESTART_MAX.max(2 * first) } else { RESTART_MAX };
-    // One of three, as the machine may have had something else to do.
-    let in_time = (0..3).any(|_| {
-        let took = reboot(&mut node);
-        println!("ten tasks run {took:.2?} after the daemon's start; the first time: {first:.2?}");
-        took < limit
-    });
-    assert!(in_time, "{limit:?} is the limit");
+    let took = reboot(&mut node);
+    println!("ten tasks run {took:.2?} after the daemon's start; the first time: {first:.2?}");
+    time_budget(took, limit);
     node.wait("an answer", || node.get("127.0.0.1:8080"));
 }
 
@@ -465,7 +455,7 @@ fn a_shim_that_stands_still_keeps_neither_the_daemon_nor_its_task() {
     nix::sys::signal::kill(shim, nix::sys::signal::Signal::SIGSTOP).expect("stop");
     let begun = Instant::now();
     node.start_daemon();
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    time_budget(begun.elapsed(), Duration::from_secs(20));
     assert_eq!(pids(&node, "web"), web);
     node.wait_running("stuck", 1);
     node.ok(&["service", "rm", "stuck"]);

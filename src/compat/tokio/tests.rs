@@ -70,16 +70,16 @@ fn an_interval_ticks_at_once_and_puts_the_rest_off_when_it_was_late() {
     run(async {
         let start = Instant::now();
         let mut interval = time::interval(period);
-        interval.tick().await;
-        assert!(start.elapsed() < period);
+        let created = Instant::now();
+        assert!(interval.tick().await <= created);
         interval.tick().await;
         assert!(start.elapsed() >= period);
         // A stall of several periods; then one tick at once and not one for each that was missed.
         std::thread::sleep(4 * period);
-        interval.tick().await;
         let late = Instant::now();
         interval.tick().await;
-        assert!(late.elapsed() >= period - Duration::from_millis(5), "{:?}", late.elapsed());
+        interval.tick().await;
+        assert!(late.elapsed() >= period, "{:?}", late.elapsed());
     });
 }
 

@@ -13,6 +13,9 @@ fn entry(name: &str, flag: u8, data: &[u8]) -> Vec<u8> {
     let mut block = vec![0u8; 512];
     block[..name.len()].copy_from_slice(name.as_bytes());
     block[100..107].copy_from_slice(b"0000755");
+    // Owned by the current user, so that unpacking needs no root.
+    block[108..115].copy_from_slice(format!("{:07o}", nix::unistd::geteuid().as_raw()).as_bytes());
+    block[116..123].copy_from_slice(format!("{:07o}", nix::unistd::getegid().as_raw()).as_bytes());
     block[124..135].copy_from_slice(format!("{:011o}", data.len()).as_bytes());
     block[148..156].copy_from_slice(b"        ");
     block[156] = flag;

@@ -10,6 +10,7 @@ use skep::api::front::Limits;
 
 use super::twin::Twin;
 use super::{Server, short};
+use crate::effort::time_budget;
 
 /// Longer than anything here may take.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -34,12 +35,12 @@ impl Server {
         let ping = b"GET /_ping HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
         let mut answer = self.raw(ping);
         // Clients that left may still be counted for a moment.
-        while status(&answer) == "503" && begun.elapsed() < Duration::from_secs(4) {
+        while status(&answer) == "503" && begun.elapsed() < PATIENCE {
             answer = self.raw(ping);
         }
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
         assert!(answer.ends_with("\r\n\r\nOK"), "{answer}");
-        assert!(begun.elapsed() < Duration::from_secs(5), "stalled: {:?}", begun.elapsed());
+        time_budget(begun.elapsed(), Duration::from_secs(5));
     }
 }
 

@@ -262,6 +262,13 @@ const OURS: &[(&str, i32, &str, &str)] = &[
 /// several tasks one of them may always change between the two.
 const LOOKING: Duration = Duration::from_secs(90);
 
+/// Rounds ages down to ten seconds, because the two clients do not run at the same instant.
+fn round_ages(text: &str) -> String {
+    (1..10).fold(text.to_owned(), |text, digit| {
+        text.replace(&format!("{digit} seconds ago"), "0 seconds ago")
+    })
+}
+
 /// Both clients and their node.
 struct Both {
     node: Node,
@@ -319,7 +326,7 @@ impl Both {
         let mut ours = self.node.skep(&ours.iter().map(String::as_str).collect::<Vec<_>>());
         let mut theirs = self.docker.run(&theirs.iter().map(String::as_str).collect::<Vec<_>>());
         for text in [&mut ours.out, &mut ours.err, &mut theirs.out, &mut theirs.err] {
-            *text = text.replace("docker", "skep");
+            *text = round_ages(&text.replace("docker", "skep"));
         }
         if line.contains("own-a") {
             for text in [&mut theirs.out, &mut theirs.err] {

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::{Cluster, address, homes};
 use crate::client::{Docker, cells};
+use crate::effort::time_budget;
 use crate::nginx;
 use crate::node::{Node, SKEP, Said, sweep};
 
@@ -129,7 +130,7 @@ fn a_power_cut_is_survived_by_the_service_and_by_the_machine() {
     cluster.nodes[2].kill_daemon();
     sweep(&cluster.nodes[2].dir);
     let took = cluster.wait_state(0, 2, "down");
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    time_budget(took, Duration::from_secs(10));
     wait_elsewhere(&cluster.nodes[0], "website", 5, &gone);
     cluster.link(2, "up");
     cluster.nodes[2].start_daemon();
@@ -147,7 +148,7 @@ fn the_leaders_machine_loses_its_power_and_another_one_replaces_what_ran_there()
     cluster.nodes[0].kill_daemon();
     sweep(&cluster.nodes[0].dir);
     let took = cluster.wait_state(1, 0, "down");
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    time_budget(took, Duration::from_secs(10));
     wait_elsewhere(&cluster.nodes[1], "website", 5, &gone);
     cluster.link(0, "up");
     cluster.nodes[0].start_daemon();

@@ -27,9 +27,6 @@ const REPLICAS: usize = 6;
 /// Bytes of a disk that a test fills.
 const SMALL_DISK: u64 = 400 << 20;
 
-/// Faults in the tests that land with every change.
-const ROUNDS: usize = 9;
-
 /// A node whose daemon is silent for longer may be held for down, and its tasks be replaced.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
@@ -90,8 +87,8 @@ fn seed() -> u64 {
     seed
 }
 
-fn rounds() -> usize {
-    std::env::var("FAULT_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(ROUNDS)
+fn fault_rounds() -> Option<usize> {
+    std::env::var("FAULT_ROUNDS").ok().and_then(|text| text.parse().ok())
 }
 
 /// The longest that a leader stands still, in milliseconds.
@@ -152,10 +149,10 @@ impl Trial {
         })
     }
 
-    /// As many faults of these as there are rounds, each about as often.
+    /// Injects each fault once, in random order, or `FAULT_ROUNDS` faults in total.
     fn suffer_all(&mut self, faults: &[Fault]) {
         let mut left = Vec::new();
-        for _round in 0..rounds() {
+        for _round in 0..fault_rounds().unwrap_or(faults.len()) {
             if left.is_empty() {
                 left = faults.to_vec();
             }

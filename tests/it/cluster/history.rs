@@ -110,6 +110,10 @@ fn write(n: usize, counter: &str, sockets: &Mutex<Vec<PathBuf>>, stop: &AtomicBo
         if acknowledged {
             told.longest = told.longest.max(last.elapsed());
             last = Instant::now();
+            // Unpaced writers use every core, which starves the tests that run in parallel.
+            if !crate::effort::soak() {
+                thread::sleep(LOOK_EVERY);
+            }
         } else {
             told.refused += 1;
             thread::sleep(LOOK_EVERY);

@@ -4,6 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::{Cluster, address};
+use crate::effort::time_budget;
 use crate::node::{Node, SKEP, must};
 
 /// A program that runs until this is dropped.
@@ -27,7 +28,7 @@ fn refused(node: &Node, args: &[&str], why: &str) {
     let begun = Instant::now();
     let said = node.fails(&[&["join"], args].concat());
     assert!(said.err.contains(why), "{why}: {said:?}");
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    time_budget(begun.elapsed(), Duration::from_secs(20));
     for file in ["identity", "certificate", "managers"] {
         assert!(!node.data_root().join("node").join(file).exists(), "{why}: {file}");
     }

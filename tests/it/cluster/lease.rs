@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 use skep::model::task::{LEASE, LEASE_GRACE_SHIM, LEASE_MARGIN};
 
 use super::{Cluster, homes};
+use crate::effort::time_budget;
 use crate::node::{Node, pause};
 use crate::service::task_pid;
-
-/// A daemon that is back so soon has time for its session before the lease is over.
-const BACK_MAX: Duration = Duration::from_secs(3);
 
 /// The process of the only replica, once it lives.
 fn process(node: &Node) -> PathBuf {
@@ -20,20 +18,18 @@ fn process(node: &Node) -> PathBuf {
     })
 }
 
-/// Restarts the worker's daemon; the process that went on meanwhile, or none where the start took so
-/// long that it may have ended.
-fn restarted(cluster: &mut Cluster) -> Option<PathBuf> {
+/// Restarts the worker's daemon and checks that the task outlives the old lease. Returns its process.
+fn restarted(cluster: &mut Cluster) -> PathBuf {
     let process = process(&cluster.nodes[0]);
     cluster.nodes[1].kill_daemon();
     let killed = Instant::now();
     cluster.nodes[1].start_daemon();
-    let in_time = killed.elapsed() < BACK_MAX;
     while killed.elapsed() < (LEASE + LEASE_MARGIN).as_std() {
         let after = killed.elapsed();
-        assert!(!in_time || process.exists(), "{after:?} after the end of the daemon");
+        assert!(process.exists(), "{after:?} after the end of the daemon");
         pause();
     }
-    in_time.then_some(process)
+    process
 }
 
 #[test]
@@ -49,22 +45,17 @@ fn it_outlives_a_short_restart_and_ends_with_its_lease_before_another_one_starts
     cluster.nodes[0].ok(&create);
 
     // Back in time: the same process goes on.
-    let first = (0..5).find_map(|_| restarted(&mut cluster)).expect("a start in time");
+    let first = restarted(&mut cluster);
 
     // Back too late: its shim has ended it, and that is told.
     cluster.nodes[1].kill_daemon();
     let killed = Instant::now();
-    let (mut looked, mut frozen) = (killed, Duration::ZERO);
-    cluster.nodes[0].wait("its end", || {
-        // Where this test gets no time, the shim may have none either.
-        frozen += looked.elapsed().saturating_sub(Duration::from_millis(100));
-        looked = Instant::now();
-        (!first.exists()).then_some(())
-    });
+    cluster.nodes[0].wait("its end", || (!first.exists()).then_some(()));
     let took = killed.elapsed();
     let least = LEASE.as_std() - Duration::from_secs(1);
-    let most = (LEASE + LEASE_GRACE_SHIM).as_std() + Duration::from_millis(500) + frozen;
-    assert!(took > least && took < most, "{took:?}");
+    let most = (LEASE + LEASE_GRACE_SHIM).as_std() + Duration::from_millis(500);
+    assert!(took > least, "{took:?}");
+    time_budget(took, most);
     cluster.nodes[1].start_daemon();
     cluster.nodes[0].wait("why it ended", || {
         let told = cluster.nodes[0].ok(&["service", "ps", "--no-trunc", "one"]);

@@ -6,15 +6,12 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use super::{Cluster, address, homes};
-use crate::node::{Node, pause};
+use crate::effort::time_budget;
+use crate::node::{Node, PATIENCE, pause};
 use crate::service::{kill, task_pid};
 
-/// Every answer on every node is right again after this long. Two seconds are promised, and
-/// `tests/long.sh mesh` holds the nodes to that; the rest is for a machine that runs many tests at once.
-pub(super) fn right_after() -> Duration {
-    let told = std::env::var("RIGHT_SECONDS").ok();
-    Duration::from_secs(told.map_or(6, |it| it.parse().expect("RIGHT_SECONDS is a number")))
-}
+/// Time budget for routes and DNS answers to converge on every node.
+pub(super) const CONVERGENCE: Duration = Duration::from_secs(2);
 
 /// Requests to each node for one look at it, each with a connection of its own.
 const REQUESTS: usize = 8;
@@ -55,11 +52,12 @@ fn right_soon(cluster: &Cluster, what: &str, count: usize, nodes: &[usize]) {
                 break;
             }
             let took = begun.elapsed();
-            assert!(took < right_after(), "{what}: node {n} says {answers:?}, {tasks:?} run");
+            assert!(took < PATIENCE, "{what}: node {n} says {answers:?}, {tasks:?} run");
             pause();
         }
     }
     eprintln!("{what}: right on {nodes:?} after {:?}", begun.elapsed());
+    time_budget(begun.elapsed(), CONVERGENCE);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::{Cluster, address};
 use crate::machine::script;
-use crate::node::{Node, SKEP};
+use crate::node::{Node, quoted_skep};
 use crate::trust::gossip_keys;
 
 /// Has the machine's daemon run under a host name of its own, with a file of hosts of its own.
@@ -14,7 +14,8 @@ fn name(node: &mut Node, name: &str) {
     fs::write(&hosts, "").expect("hosts");
     let text = format!(
         "exec unshare --uts --mount sh -c 'busybox hostname {name} && \
-         mount --bind {hosts} /etc/hosts && exec {SKEP} \"$@\"' sh \"$@\"",
+         mount --bind {hosts} /etc/hosts && exec \"$@\"' sh {skep} \"$@\"",
+        skep = quoted_skep(),
         hosts = hosts.display()
     );
     script(node, &program, &text);

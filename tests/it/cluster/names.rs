@@ -16,9 +16,10 @@ use nix::sys::socket::{
 };
 use serde_json::Value;
 
-use super::mesh::right_after;
+use super::mesh::CONVERGENCE;
 use super::{Cluster, address, homes};
-use crate::node::{Node, pause};
+use crate::effort::time_budget;
+use crate::node::{Node, PATIENCE, pause};
 use crate::service::{datagram_socket, task_pid};
 
 const CREATE: [&str; 6] = ["service", "create", "-q", "-d", "--stop-grace-period", "0s"];
@@ -231,7 +232,7 @@ fn after_a_node_was_cut_off_every_name_is_right_on_every_node() {
                 {
                     let took = begun.elapsed();
                     assert!(
-                        took < right_after(),
+                        took < PATIENCE,
                         "{what}: {name} on node {n} is {said:?}, not {right:?}"
                     );
                     pause();
@@ -239,6 +240,7 @@ fn after_a_node_was_cut_off_every_name_is_right_on_every_node() {
             }
         }
         eprintln!("{what}: right on {nodes:?} after {:?}", begun.elapsed());
+        time_budget(begun.elapsed(), CONVERGENCE);
     };
     right_soon("three run", &[0, 1, 2]);
     let gone = cluster.id(2);

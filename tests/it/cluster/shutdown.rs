@@ -1,5 +1,6 @@
 //! A machine that goes down in order: `skep system shutdown` is what its service manager calls.
 
+use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -8,11 +9,16 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::{Cluster, address, homes};
+use crate::effort::time_budget;
 use crate::nginx;
 use crate::node::{Node, SKEP, Said};
 
-/// Waits for its signal, takes its time, says goodbye: before a node that is only silent would be Down.
-const SLOW: &str = "trap 'sleep 9; echo bye; exit 0' TERM; while :; do sleep 0.1; done";
+/// After SIGTERM, waits until `/test/hold` is gone and one more second, then prints "bye" and exits.
+const SLOW: &str = "trap 'while [ -e /test/hold ]; do sleep 0.1; done; sleep 1; echo bye; exit 0' \
+                    TERM; while :; do sleep 0.1; done";
+
+/// Time budget for replacing the tasks of a node that shuts down: less than the heartbeat timeout.
+const REPLACEMENT: Duration = Duration::from_secs(9);
 
 /// Does not end on its signal.
 const DEAF: &str = "trap '' TERM; while :; do sleep 0.1; done";
@@ -36,11 +42,22 @@ fn create(node: &Node, name: &str, more: &[&str], script: &str) {
     node.wait_running(name, 3);
 }
 
+/// Creates the service `slow`. Its containers do not exit until the returned file is removed.
+fn create_slow(node: &Node) -> PathBuf {
+    let folder = node.dir.join("shared");
+    let hold = folder.join("hold");
+    std::fs::create_dir(&folder).unwrap();
+    std::fs::write(&hold, "").unwrap();
+    let mount = format!("type=bind,source={},target=/test", folder.display());
+    create(node, "slow", &["--stop-grace-period", "60s", "--mount", &mount], SLOW);
+    hold
+}
+
 #[test]
 fn who_goes_down_is_replaced_before_its_containers_have_ended() {
     let mut cluster = Cluster::swarm(&["worker", "worker"]);
     image(&cluster);
-    create(&cluster.nodes[0], "slow", &["--stop-grace-period", "30s"], SLOW);
+    let hold = create_slow(&cluster.nodes[0]);
     create(&cluster.nodes[0], "deaf", &["--stop-grace-period", "1s"], DEAF);
     let web = ["service", "create", "--detach", "--name", "web", "--mode", "global"];
     cluster.nodes[0].ok(&[&web[..], &["--publish", "8080:80", "skep/hello"]].concat());
@@ -69,10 +86,12 @@ fn who_goes_down_is_replaced_before_its_containers_have_ended() {
     assert!(third.get("127.0.0.1:8080").is_none(), "its tasks have left the mesh");
     assert!(going.try_wait().expect("skep").is_none(), "the old ones have their grace");
     assert!(!logs(third).concat().contains("bye"));
+    time_budget(begun.elapsed(), REPLACEMENT);
+    std::fs::remove_file(hold).unwrap();
     let status = going.wait().expect("skep");
     assert!(status.success(), "{status}\n{}", third.daemon_log());
     let took = begun.elapsed();
-    assert!(took < Duration::from_secs(30), "{took:?}");
+    time_budget(took, Duration::from_secs(30));
     assert!(logs(third).concat().contains("bye"), "it was not killed");
     third.wait("the daemon ends", || third.daemon_has_ended().then_some(()));
 
@@ -91,9 +110,10 @@ fn who_goes_down_is_replaced_before_its_containers_have_ended() {
 fn a_leader_that_goes_down_hands_over_first() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     image(&cluster);
-    create(&cluster.nodes[0], "slow", &["--stop-grace-period", "30s"], SLOW);
+    let hold = create_slow(&cluster.nodes[0]);
     let gone = cluster.id(0);
     let [first, second, _third] = &cluster.nodes[..] else { panic!("three nodes") };
+    let begun = Instant::now();
     let mut going = first.command(SKEP);
     going.args(["system", "shutdown"]).stdin(Stdio::null()).stdout(Stdio::null());
     let mut going = going.spawn().expect("skep");
@@ -103,6 +123,8 @@ fn a_leader_that_goes_down_hands_over_first() {
     });
     assert!(going.try_wait().expect("skep").is_none(), "the old one has its grace");
     assert!(cluster.states(1).contains(&(address(0), "down".to_owned())));
+    time_budget(begun.elapsed(), REPLACEMENT);
+    std::fs::remove_file(hold).unwrap();
     assert!(going.wait().expect("skep").success());
     first.wait("the daemon ends", || first.daemon_has_ended().then_some(()));
 }

@@ -97,7 +97,7 @@ fn a_really_full_disk_refuses_and_passes() {
 #[test]
 #[ignore = "the process that the test below starts and kills"]
 fn killed_child() {
-    let Ok(dir) = std::env::var("SKEP_TEST_DIR") else { return };
+    let dir = std::env::var("SKEP_TEST_DIR").unwrap();
     let dir = Path::new(&dir);
     let armed = std::env::var("SKEP_FAILPOINT").unwrap();
     failpoint::arm(armed.parse().unwrap());

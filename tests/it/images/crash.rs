@@ -31,8 +31,9 @@ fn archive(n: u64) -> Vec<u8> {
 
 /// Not a test of its own: the process that [`killed_at_any_moment_the_store_is_whole`] kills.
 #[test]
+#[ignore = "runs as a subprocess of another test"]
 fn busy_child() {
-    let Ok(root) = std::env::var("SKEP_TEST_STORE") else { return };
+    let root = std::env::var("SKEP_TEST_STORE").unwrap();
     let store = open(Path::new(&root));
     for n in (0..6).cycle() {
         store.load(&archive(n)[..], &mut |_| {}).unwrap();
@@ -71,8 +72,9 @@ fn check_whole(store: &ImageStore, root: &Path) {
 
 /// Not a test of its own: the process whose system calls [`a_name_comes_after_the_sync`] reads.
 #[test]
+#[ignore = "runs as a subprocess of another test"]
 fn traced_child() {
-    let Ok(root) = std::env::var("SKEP_TEST_TRACED") else { return };
+    let root = std::env::var("SKEP_TEST_TRACED").unwrap();
     open(Path::new(&root)).load(&archive(1)[..], &mut |_| {}).unwrap();
 }
 
@@ -86,7 +88,7 @@ fn a_name_comes_after_the_sync() {
         .args(["-f", "-y", "-s", "4096", "-e", calls, "-o"])
         .arg(&trace)
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "images::crash::traced_child"])
+        .args(["--exact", "--ignored", "images::crash::traced_child"])
         .env("SKEP_TEST_TRACED", &root)
         .output()
         .expect("strace is needed by this test");
@@ -131,7 +133,7 @@ fn killed_at_any_moment_the_store_is_whole() {
     let mut seen = 0;
     for _ in 0..ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "images::crash::busy_child", "--nocapture"])
+            .args(["--exact", "--ignored", "images::crash::busy_child", "--nocapture"])
             .env("SKEP_TEST_STORE", &root)
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

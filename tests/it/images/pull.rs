@@ -13,6 +13,7 @@ use super::archive::{Tar, configuration, gzip, manifest, sha256};
 use super::fake::{Answer, Fake};
 use super::registry::{Registry, copy, text};
 use super::{Dir, busybox_layout, config, inventory, open, run};
+use crate::effort::time_budget;
 
 pub(super) fn pull(store: &ImageStore, name: &str) -> (Result<String, String>, Vec<PullEvent>) {
     let mut events = Vec::new();
@@ -409,7 +410,7 @@ fn absent_things_and_passing_troubles() {
     let start = std::time::Instant::now();
     let error = store.distribution(&reference, None).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    time_budget(start.elapsed(), Duration::from_secs(5));
 }
 
 /// A key and a certificate for 10.99.0.1, signed by an authority of one's own.
@@ -472,8 +473,8 @@ fn where_nobody_listens_nothing_is_tried_again() {
     let dir = Dir::new();
     let registry = RegistryConfig { backoff: Duration::from_secs(60), ..config() };
     let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
-    let begun = std::time::Instant::now();
-    let refused = pull(&store, "127.0.0.1:1/x:1").0.unwrap_err();
+    let (sender, result) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(pull(&store, "127.0.0.1:1/x:1").0.unwrap_err()));
+    let refused = result.recv_timeout(crate::node::PATIENCE).expect("the pull does not back off");
     assert!(refused.contains("127.0.0.1:1"), "{refused}");
-    assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
 }

@@ -11,6 +11,7 @@ use skep::model::route::{Backend, ListenKey, Listener, OverlayRoute, RouteTable,
 use skep::model::service::{Protocol, PublishMode};
 
 use super::*;
+use crate::effort::time_budget;
 
 /// Nothing here takes longer on a machine that works.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -180,13 +181,9 @@ fn services_answer_on_their_own_networks_only() {
             ];
             for (to, port) in not_for_it {
                 // Nobody takes the call and drops it later: what waits for a port would be fooled.
-                // No timer is waited for, which every try would show; a busy machine slows some.
-                let at_once = (0..10).any(|_| {
-                    let began = Instant::now();
-                    assert_eq!(refusal(to, port), ErrorKind::ConnectionRefused, "{to}:{port}");
-                    began.elapsed() < Duration::from_millis(200)
-                });
-                assert!(at_once, "{to}:{port}");
+                let began = Instant::now();
+                assert_eq!(refusal(to, port), ErrorKind::ConnectionRefused, "{to}:{port}");
+                time_budget(began.elapsed(), Duration::from_millis(200));
             }
             for (to, port) in [(address(1, 202), 80), (web, 81)] {
                 assert_eq!(ask(to, port, b"x").unwrap_err().kind(), ErrorKind::ConnectionRefused);

@@ -237,17 +237,12 @@ fn a_task_that_does_not_answer_is_replaced_and_rests() {
         let refusing = addr("127.0.0.1:9");
         let (silent, nowhere) = (addr("10.9.0.2:80"), addr("203.0.113.1:80"));
         world.routes(&[(tcp(80), &[refusing, silent, nowhere, good])]);
-        let time = |_| {
-            let began = Instant::now();
+        for _ in 0..60 {
             assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
-            began.elapsed()
-        };
-        let times: Vec<Duration> = (0..30).map(time).collect();
-        // A task has a quarter of a second for its answer. If the silent one did not rest, all would wait.
-        let waited = times.iter().filter(|time| **time > Duration::from_millis(200)).count();
-        assert!(waited <= 15, "{times:?}");
+        }
         let route = world.plane().stats().unwrap().routes[0];
-        assert!(route.dial_failures >= 3, "{route:?}");
+        // Without backoff, the three bad backends would fail more than once per connection.
+        assert!((3..30).contains(&route.dial_failures), "{route:?}");
         assert_eq!(route.unserved, 0);
     });
 }

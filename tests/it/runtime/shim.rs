@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 use skep::host::runtime::FoundState;
 
 use super::{World, shim_pid, task, until};
+use crate::effort::time_budget;
 
 /// What one line of `/proc/PID/FILE` says.
 fn proc_value(pid: i32, file: &str, key: &str) -> u64 {
@@ -116,7 +117,7 @@ fn a_container_whose_record_cannot_be_written_is_removed_at_once() {
     let begun = std::time::Instant::now();
     world.runtime().remove(task(1)).unwrap();
     // A shim that does not go is waited for for ten seconds.
-    assert!(begun.elapsed() < std::time::Duration::from_secs(8), "{:?}", begun.elapsed());
+    time_budget(begun.elapsed(), std::time::Duration::from_secs(8));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use nix::unistd::Pid;
 use skep::host::runtime::FoundState;
 
 use super::{World, shim_pid, task, until};
+use crate::effort::time_budget;
 
 /// Stops the shim of a task where it is.
 fn freeze(world: &World, n: u128) -> Pid {
@@ -34,7 +35,7 @@ fn shims_that_do_not_answer_keep_nobody_waiting() {
         let begun = Instant::now();
         let found = world.runtime().found().unwrap();
         // One second for all; each of them alone would be waited for for ten.
-        assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
+        time_budget(begun.elapsed(), Duration::from_secs(8));
         assert_eq!(found.len(), 4);
         assert_eq!(found[0].state, FoundState::Silent);
         assert!(matches!(found[1].state, FoundState::Running { .. }), "{found:?}");
@@ -144,7 +145,7 @@ fn a_runc_that_takes_too_long_is_killed() {
         let made = world.runtime().create(task(1)).and_then(|()| world.runtime().start(task(1)));
         let text = made.unwrap_err().full_text();
         assert_eq!(text, format!("runc {word} did not end within {seconds} s and was killed"));
-        assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+        time_budget(begun.elapsed(), Duration::from_secs(20));
         until("its end", || world.hanging().is_empty());
         world.hang_runc(word, false);
         if word == "start" {
@@ -169,9 +170,10 @@ fn removal_does_not_wait_for_a_runc_that_stands_still() {
             until("runc hangs", || !world.hanging().is_empty());
             let begun = Instant::now();
             world.runtime().clean(task(1)).unwrap();
-            assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+            time_budget(begun.elapsed(), Duration::from_secs(5));
             until("its end", || world.hanging().is_empty());
-            assert!(made.join().unwrap().is_err());
+            let error = made.join().unwrap().unwrap_err().full_text();
+            assert!(!error.contains("did not end within"), "the removal waited: {error}");
         });
         world.hang_runc(word, false);
         world.runtime().remove(task(1)).unwrap();
