@@ -26,8 +26,8 @@ trap give_back EXIT
 need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc
 need_rust
 say "building (some minutes the first time)"
-cargo build --release --quiet
-skep=$(cargo build --release --quiet --message-format=json | sed -n 's/.*"executable":"\([^"]*\/skep\)".*/\1/p' | tail -n 1)
+cargo build --release --quiet --bin skep
+skep=$(built_skep release)
 
 if [ "${1:-}" = --clean ]; then
   exec "$skep" demo --clean
@@ -35,5 +35,5 @@ fi
 "$skep" demo
 say
 say "Here the program is $skep; where the text above says skep, write that, or install it:"
-say "  sudo install -m 755 $skep /usr/local/bin/skep"
+say "  sudo install -m 755 ${skep@Q} /usr/local/bin/skep"
 say "Remove the machines: sudo tests/demo.sh --clean"

@@ -7,7 +7,7 @@
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 . "$top/tests/lib/tools.sh"
-own=/sys/fs/cgroup/systemd/skep-systemd-test
+own=/sys/fs/cgroup/systemd/skep-systemd-test-$$
 
 # Makes the machine's files and becomes its process 1.
 boot() {
@@ -36,8 +36,13 @@ boot() {
     [ ! -d "$folder" ] || mount -t tmpfs tmpfs "$folder"
   done
   cp "$SKEP_TESTED" "$root/usr/local/bin/skep"
+  # The clone may be invisible inside: below /tmp or /run, or on another file system.
+  install -D "$top/tests/systemd.sh" "$root/run/tests/systemd.sh"
+  install -D "$top/tests/lib/tools.sh" "$root/run/tests/lib/tools.sh"
+  # systemd exits with the unit, even if the script cannot start.
+  printf '[Unit]\nSuccessAction=exit\nFailureAction=exit\n' >"$root/etc/systemd/system/tested.service"
   printf '[Service]\nExecStart=/bin/bash %s inside\nStandardOutput=file:%s\nStandardError=inherit\n' \
-    "$top/tests/systemd.sh" /run/said >"$root/etc/systemd/system/tested.service"
+    /run/tests/systemd.sh /run/said >>"$root/etc/systemd/system/tested.service"
   mkdir "$root/run/old"
   # Shared with who waits outside.
   touch "$root/run/said"
@@ -127,15 +132,11 @@ case ${1:-} in
 boot) boot "$2" ;;
 inside)
   (inside) || :
-  systemctl exit
   ;;
 *)
   need_root tests/systemd.sh
   need_packages /lib/systemd/systemd:systemd python3:python3 ip:iproute2 nft:nftables runc:runc curl:curl strip:binutils pgrep:procps
-  [ -d "${own%/*}" ] || {
-    echo "systemd: NOT CHECKED, this machine has cgroup version 2 alone (tests/vm.sh checks the unit there)"
-    exit 0
-  }
+  [ -d "${own%/*}" ] || not_run "this machine has only cgroup v2; 'tests/long.sh vm' tests the unit there"
   work=$(mktemp -d "${TMPDIR:-/tmp}/skepsystemd.XXXXXX")
   trap 'rm -rf "$work"; find "$own" -depth -type d -exec rmdir {} +' EXIT
   strip -o "$work/skep" "${1:-$(ls "$top"/target/*/debug/skep | head -n 1)}"

@@ -14,6 +14,13 @@ die() {
   exit 1
 }
 
+# Ends a stage that cannot run on this machine. The summary lists it as not run.
+NOT_RUN=77
+not_run() {
+  say "not run: $*"
+  exit "$NOT_RUN"
+}
+
 need_root() {
   [ "$(id -u)" = 0 ] || die "$1 needs root: containers, namespaces and nft do. Run: sudo $1"
 }
@@ -83,6 +90,9 @@ need_rust() {
   fi
   rust_is_new_enough || die "a Rust toolchain of $(rust_version_wanted) or newer is needed (https://rustup.rs)"
 }
+
+# Prints the path of the binary that cargo builds for this machine. $1 is debug or release.
+built_skep() { echo "${CARGO_TARGET_DIR:-$top/target}/$(rustc --print host-tuple)/$1/skep"; }
 
 # Unpacks a package of Debian's. It is not installed: its engine must not be started.
 unpack_docker() {
