@@ -30,7 +30,7 @@ while IFS= read -r name; do
   replace "$work/tree/$file" "$old" "${new//BUG/crate::has_bug(${#names[@]})}"
   names+=("$name") tests+=("$test") expected+=("$expect")
 done <tests/data/sim/sabotage.txt
-cat >>"$work/tree/src/lib.rs" <<'EOF'
+cat >>"$work/tree/tests/sim/lib.rs" <<'EOF'
 
 /// Whether this run has the bug of this number.
 #[must_use]
@@ -43,8 +43,7 @@ EOF
 
 # The dependencies are those of every other test; only what is simulated has to be fast.
 simulate() {
-  (cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet \
-    --config 'profile.dev.package.skep.opt-level=2' --test sim "$@") </dev/null
+  (cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet --test sim "$@") </dev/null
 }
 simulate --no-run
 

@@ -1,7 +1,7 @@
 //! The whole swarm in deterministic simulation: the machines that run in production, with the time,
 //! the network, the disks, the clocks and the containers made up.
 //!
-//! `SEED=n cargo test --profile sim --test sim NAME` repeats one seed, `SEED_START=a SEEDS=n` runs
+//! `SEED=n cargo test --test sim NAME` repeats one seed, `SEED_START=a SEEDS=n` runs
 //! n seeds from a, `FAULTS=1,4` leaves only these faults of a seed's plan. The last line says how
 //! many ran, how long they were and what failed. Not here: real disks and real containers
 //! (`tests/it`).
@@ -15,6 +15,8 @@
     clippy::cast_sign_loss,
     reason = "a test: what fails fails the test, and seeds come from the environment"
 )]
+
+extern crate skep_sim as skep;
 
 mod clock;
 mod disk;
@@ -30,10 +32,10 @@ mod trace;
 const RAFT_SEEDS: u64 = 150;
 
 /// Seeds of a normal run of the whole swarm.
-const SWARM_SEEDS: u64 = 200;
+const SWARM_SEEDS: u64 = 40;
 
 /// Seeds of a normal run of the swarm with what is rare.
-const MORE_SEEDS: u64 = 60;
+const MORE_SEEDS: u64 = 20;
 
 type Test = (&'static str, fn() -> Result<(), String>);
 

@@ -225,10 +225,7 @@ pub(crate) fn explain(test: &str, run: fn(&Options) -> Ran, options: &Options, r
         let numbers: Vec<String> = faults.iter().map(ToString::to_string).collect();
         format!("FAULTS={} ", numbers.join(","))
     });
-    say(&format!(
-        "repeat with: SEED={} {faults}cargo test --profile sim --test sim {test}",
-        options.seed
-    ));
+    say(&format!("repeat with: SEED={} {faults}cargo test --test sim {test}", options.seed));
 }
 
 /// Runs a test of any kind; its reason when it panics.
