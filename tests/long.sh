@@ -1,19 +1,22 @@
 #!/usr/bin/env bash
 # What takes longer than a change may wait for, a stage at a time. Each stage writes a dated result
 # below target/long/ that a note can quote.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults mesh systemd vm bench soak release again hybrid deny clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults timing mesh systemd vm bench soak release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
+. tests/lib/stages.sh
 
-stages=(sim sabotage kills faults mesh systemd bench soak release again hybrid deny clone vm)
+stages=(sim sabotage kills faults timing mesh systemd bench soak release again hybrid deny advisories clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
 need_rust
 mkdir -p target/long
-trap give_back EXIT
+requested=("$@")
+begin_stages target/long/stages.txt
+trap 'print_summary "${requested[@]}"; give_back' EXIT
 
 # Many seeds of the simulation; SEEDS says how many.
 stage_sim() { SEEDS=${SEEDS:-20000} cargo test --profile sim --quiet --test sim; }
@@ -26,7 +29,7 @@ stage_kills() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    SEED=$((RANDOM * 32768 + RANDOM)) cargo test --quiet --test it -- --nocapture survival::
+    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo test --quiet --test it -- --nocapture survival::
   done
 }
 
@@ -35,17 +38,20 @@ stage_faults() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    SEED=$((RANDOM * 32768 + RANDOM)) FAULT_ROUNDS=${FAULT_ROUNDS:-40} STOP_SECONDS=30 STORM=20 \
+    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) FAULT_ROUNDS=${FAULT_ROUNDS:-40} STOP_SECONDS=30 STORM=20 \
       cargo test --quiet --test it -- --nocapture cluster::faults:: cluster::still::
   done
 }
+
+# The integration tests, one at a time and with their time budgets enforced. Needs an idle machine.
+stage_timing() { TIME_BUDGETS=1 cargo --config .config/gate.toml test --test it -- --test-threads 1; }
 
 # Ports and names on three machines, ROUNDS times, a test at a time: all is right within two seconds of a change.
 stage_mesh() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    RIGHT_SECONDS=2 cargo test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::names::
+    TIME_BUDGETS=1 cargo test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::names::
   done
 }
 
@@ -64,7 +70,7 @@ stage_vm() {
 
 # Every benchmark, against its peer.
 stage_bench() {
-  cargo test --quiet --release --test it -- --nocapture after_a_reboot
+  TIME_BUDGETS=1 cargo test --quiet --release --test it -- --nocapture after_a_reboot
   tests/bench/create.sh
   tests/bench/footprint.sh
   tests/bench/proxy.sh
@@ -103,21 +109,24 @@ stage_hybrid() {
   tests/hybrid.sh
 }
 
-# Licences, bans and sources of all dependencies; known holes, where their database can be reached.
-stage_deny() {
+cargo_deny() {
   command -v cargo-deny >/dev/null || cargo install --quiet --locked cargo-deny
-  cargo deny --config .deny.toml check bans licenses sources
-  if cargo deny --config .deny.toml fetch db >/dev/null 2>&1; then
-    cargo deny --config .deny.toml check advisories
-  else
-    echo "NOT CHECKED: the database of advisories cannot be reached from here"
-  fi
+  cargo deny --config .deny.toml "$@"
+}
+
+# Licences, bans and sources of all dependencies.
+stage_deny() { cargo_deny check bans licenses sources; }
+
+# Known vulnerabilities in dependencies.
+stage_advisories() {
+  cargo_deny fetch db || not_run "cannot fetch the advisory database"
+  cargo_deny check advisories
 }
 
 # What a change must pass, on a fresh clone with an empty target folder.
 stage_clone() {
   local clone
-  clone=$(mktemp -d "${TMPDIR:-/tmp}/skepclone.XXXXXX")
+  clone=$(mktemp -d "${TMPDIR:-/tmp}/skep clone.XXXXXX")
   git clone --quiet . "$clone"
   (cd "$clone" && tests/run.sh)
   rm -rf "$clone"
@@ -126,16 +135,9 @@ stage_clone() {
 for stage in "$@"; do
   declare -F "stage_$stage" >/dev/null || die "no stage '$stage'; there are: ${stages[*]} all"
   result=target/long/$(date -u +%Y-%m-%dT%H%M)-$stage.txt
-  say "== $stage (result: $result)"
-  from=$SECONDS
+  say "result: $result"
   {
     printf 'skep %s, %s, %s\n' "$(git describe --always --dirty)" "$(date -u +%FT%TZ)" "$(uname -srm)"
-    # In a shell of its own: inside an `if`, nothing would stop at the first error.
-    set +e
-    (set -e; "stage_$stage") 2>&1
-    [ $? = 0 ] && outcome=passed || outcome=FAILED
-    set -e
-    printf '%s %s after %d s\n' "$stage" "$outcome" $((SECONDS - from))
+    run_stage "$stage" 2>&1
   } | tee "$result"
-  tail -n 1 "$result" | grep -q ' passed ' || die "stage '$stage' failed, see $result"
 done

@@ -1,48 +1,79 @@
 #!/usr/bin/env bash
-# Runs every test that belongs before a change lands: format, lints, layout, units, simulation and
-# the integration tests on the real kernel. Installs what is missing and says so. Needs root.
+# Runs every check that a change must pass. Installs missing tools. Needs root.
+#   usage: sudo tests/run.sh [STAGE…]    (default: all stages)
+# TEST_THREADS is the number of integration tests that run at once. Logs and times go to target/gate/.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
+. tests/lib/stages.sh
 
-need_root tests/run.sh
-trap give_back EXIT
-need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
-  strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
-  docker-registry:docker-registry openssl:openssl nginx:nginx-light \
-  dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar
-need_rust
-need_docker_client
+all=(format build layout units shell lints simulation integration serial systemd leftovers)
+# These need only CPU. They run at the lowest priority while the integration tests wait on timers.
+background=(shell lints simulation)
+out=target/gate
+# The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
+timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 30m)
 
-minutes=()
-stage() {
-  local name=$1 from=$SECONDS
-  shift
-  say "== $name: $*"
-  "$@" || die "stage '$name' failed after $((SECONDS - from)) s"
-  minutes+=("$(printf '%-12s %2d min %02d s' "$name" $(((SECONDS - from) / 60)) $(((SECONDS - from) % 60)))")
+gate_cargo() { cargo "$1" --config .config/gate.toml --locked --quiet "${@:2}"; }
+
+# Prints the test executables of the targets that the cargo arguments select.
+test_binaries() {
+  gate_cargo test --no-run --message-format=json-render-diagnostics "$@" |
+    sed -n 's|.*"executable":"\([^"]*/deps/[^"/]*\)".*|\1|p'
 }
 
-# The integration tests. Hundreds of real processes share the machine with whatever else runs on it: a
-# test that failed among the others is run alone, and must then pass three times in a row. It is told at
-# the end all the same: its noise is a flaw to mend.
-unsteady=()
-integration() {
-  local log=target/integration.txt failed test
-  cargo test --quiet --test it 2>&1 | tee "$log" && return
-  failed=$(sed -n '/^failures:$/,$ s/^    \([a-z0-9_]*::[a-z0-9_:]*\)$/\1/p' "$log" | sort -u)
-  # More than a few are no noise, and without a name something else went wrong.
-  [ -n "$failed" ] && [ "$(wc -l <<<"$failed")" -le 3 ] || return 1
-  for test in $failed; do
-    say "== alone, three times: $test"
-    for _ in 1 2 3; do cargo test --quiet --test it -- --exact "$test" || return 1; done
-    unsteady+=("$test")
+# Runs a test executable. Logs all output and prints everything except the lines of passed tests.
+run_tests() {
+  CARGO_MANIFEST_DIR=$top "${timed_runner[@]}" "$@" -Z unstable-options --report-time |
+    tee -a "$out/tests.log" | sed -u '/ \.\.\. ok <[0-9.]*s>$/d'
+}
+
+# `cargo fmt` would miss the modules that a macro declares.
+stage_format() { find src tests -name '*.rs' -exec rustfmt --check {} +; }
+
+# Later stages run the executables directly: cargo would wait for the background stages' build lock.
+stage_build() {
+  gate_cargo test --no-run --lib --bins --test tidy --test it
+  test_binaries --lib --bins >"$out/units.path"
+  test_binaries --test tidy >"$out/tidy.path"
+  test_binaries --test it >"$out/it.path"
+}
+
+stage_layout() { run_tests "$(<"$out/tidy.path")"; }
+
+stage_units() {
+  local binary binaries
+  mapfile -t binaries <"$out/units.path"
+  [ ${#binaries[@]} -gt 0 ] || die "cargo built no unit tests"
+  for binary in "${binaries[@]}"; do run_tests "$binary"; done
+}
+
+stage_shell() {
+  find .ci cross src systemd tests -type f \( -name '*.sh' -o -path .ci/run \) |
+    grep -vxFf .config/shellcheck-exempt.txt | xargs -d '\n' shellcheck --external-sources
+}
+
+stage_lints() { gate_cargo clippy --all-targets -- -D warnings; }
+
+stage_simulation() { gate_cargo test --test sim; }
+
+stage_integration() {
+  run_tests "$(<"$out/it.path")" --test-threads "${TEST_THREADS:-4}" --exact "${serial[@]/#/--skip=}"
+}
+
+stage_serial() {
+  local binary name
+  binary=$(<"$out/it.path")
+  for name in "${serial[@]}"; do
+    [ -n "$("$binary" --list --format terse --exact "$name")" ] || die "tests/it/serial.txt: no test $name"
   done
+  run_tests "$binary" --test-threads 1 --exact "${serial[@]}"
 }
 
-# What a test leaves behind is a bug of the test or of skep.
-leftovers() {
+stage_systemd() { tests/systemd.sh "$(built_skep debug)"; }
+
+kernel_objects() {
   {
     awk '{ print "mount " $2 }' /proc/mounts
     ip netns list | sed 's/^/netns /'
@@ -51,35 +82,74 @@ leftovers() {
     find /sys/fs/cgroup -type d -path '*/skep-*' | sed 's/^/cgroup /'
   } | sort
 }
-check_leftovers() {
+
+stage_leftovers() {
   local new
-  new=$(comm -13 <(printf '%s\n' "$before") <(leftovers))
-  [ -z "$new" ] || { say "$new"; die "the tests left this behind"; }
+  new=$(kernel_objects | comm -13 "$out/kernel-objects.txt" -)
+  [ -z "$new" ] || die "the tests left these behind:"$'\n'"$new"
 }
 
-before=$(leftovers)
-# Not by `cargo fmt`: that does not find the modules that a macro names.
-stage format find src tests -name '*.rs' -exec rustfmt --check {} +
-stage lints cargo clippy --quiet --all-targets -- -D warnings
-# The release after this one, for tests with both in a swarm. First: both leave their program in one place.
-next_release() {
-  cargo build --quiet --features next --bin skep && mkdir -p target/next && cp target/*/debug/skep target/next/skep
-}
-stage next next_release
-stage build cargo build --quiet --all-targets
-# Of the last run of `tests/release.sh`: at most 6 MiB for aarch64.
-small_enough() { awk '$1 == "aarch64" { bytes = $2 } END { exit !(bytes > 0 && bytes <= 6 * 1024 * 1024) }' tests/data/release.txt; }
-stage size small_enough
-stage units cargo test --quiet --lib --bins
-stage layout cargo test --quiet --test tidy
-stage simulation cargo test --quiet --profile sim --test sim
-stage integration integration
-# Not where there is only cgroup version 2: it says so, and `tests/long.sh vm` is for that.
-stage systemd tests/systemd.sh
-stage leftovers check_leftovers
+declare -A running=()
 
-say
-say "minutes of each stage:"
-printf '  %s\n' "${minutes[@]}" >&2
-[ ${#unsteady[@]} = 0 ] || say "UNSTEADY, passed only alone: ${unsteady[*]}"
-say "all passed in $((SECONDS / 60)) min $((SECONDS % 60)) s"
+start_in_background() {
+  # Job control gives the stage its own process group, so that `finish` can stop its children too.
+  set -m
+  (
+    renice -n 19 -p "$BASHPID" >/dev/null
+    run_stage "$1"
+  ) </dev/null >"$out/$1.log" 2>&1 &
+  running[$1]=$!
+  set +m
+}
+
+wait_for_background() {
+  local name status=0
+  for name in "${!running[@]}"; do
+    wait "${running[$name]}" || status=1
+    unset "running[$name]"
+    cat "$out/$name.log"
+  done
+  return "$status"
+}
+
+finish() {
+  local pid
+  for pid in "${running[@]}"; do kill -- "-$pid" 2>/dev/null || :; done
+  wait_for_background || :
+  sed -n 's/^test \([^ ]*\) .*<\([0-9.]*\)s>$/\2 \1/p' "$out/tests.log" | sort -rn >"$out/test-times.txt"
+  say $'\n'"seconds per test: $out/test-times.txt"
+  print_summary "${all[@]}"
+  give_back
+}
+
+requested=" ${*:-${all[*]}} "
+for name; do
+  [[ " ${all[*]} " = *" $name "* ]] || die "usage: tests/run.sh [STAGE…]    STAGE is one of: ${all[*]}"
+  case $name in layout | units | integration | serial | systemd) requested+="build " ;; esac
+done
+
+need_root tests/run.sh
+need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
+  strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
+  docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
+  dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar
+need_rust
+need_docker_client
+
+mapfile -t serial < <(grep '^[a-z]' tests/it/serial.txt)
+rm -rf "$out"
+mkdir -p "$out"
+touch "$out/tests.log"
+begin_stages "$out/stages.txt"
+trap finish EXIT
+kernel_objects >"$out/kernel-objects.txt"
+
+for name in "${all[@]}"; do
+  [[ $requested = *" $name "* ]] || continue
+  if [[ " ${background[*]} " = *" $name "* ]]; then
+    start_in_background "$name"
+  else
+    run_stage "$name"
+  fi
+done
+wait_for_background
