@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rustls::crypto::ring::default_provider;
 use ureq::Agent;
+use ureq::config::RedirectAuthHeaders;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 
 use super::error::{ImageError, Result};
@@ -31,10 +33,16 @@ pub(super) fn agent(config: &RegistryConfig, is_insecure: bool, bundled: bool) -
         roots.extend(certificates(path)?);
     }
     let roots = if roots.is_empty() { RootCerts::WebPki } else { roots.into() };
-    let tls = TlsConfig::builder().root_certs(roots).disable_verification(is_insecure).build();
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(default_provider().into())
+        .root_certs(roots)
+        .disable_verification(is_insecure)
+        .build();
     let config = Agent::config_builder()
         .tls_config(tls)
         .http_status_as_error(false)
+        // A registry token must not follow a redirect to a CDN.
+        .redirect_auth_headers(RedirectAuthHeaders::Never)
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .proxy(if is_insecure { None } else { ureq::Proxy::try_from_env() })
         .timeout_connect(Some(config.connect_timeout))
