@@ -18,6 +18,13 @@ use skep::host::systemd;
 use skep::host::upgrade::Upgraded;
 use skep::host::{self, address};
 
+// `cross/static_link.rs` handles glibc. Some distributions also link musl dynamically by default.
+#[cfg(all(target_env = "musl", not(target_feature = "crt-static")))]
+compile_error!(
+    "skep runs inside containers and must be linked statically: set \
+     RUSTFLAGS='-C target-feature=+crt-static' and pass --target host-tuple"
+);
+
 #[global_allocator]
 static HEAP: Heap = Heap::new();
 
