@@ -10,6 +10,7 @@ pub mod args;
 pub mod argv;
 pub mod body;
 pub mod client;
+pub mod completion;
 pub mod context;
 pub mod error;
 pub mod exec;
@@ -124,6 +125,11 @@ pub fn refuse_argument(arg: &std::ffi::OsStr) -> ExitCode {
 
 /// Runs one command; `args` do not hold the program's name.
 pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
+    if let [request, words @ ..] = args.as_slice()
+        && request == completion::REQUEST
+    {
+        return printed(&completion::complete(&Skep::get_args_info(), words));
+    }
     let invocation = match argv::normalise(Skep::get_args_info(), &args) {
         Ok(invocation) => invocation,
         Err(stop) => return tell(stop),
@@ -174,6 +180,7 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
             swarm::ca(&ca, ctx)
         }
         Command::Check(check) => machine::check(&check, ctx, hooks),
+        Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
         Command::Daemon(_) | Command::Demo(_) => Ok(()),
         Command::Exec(exec) => exec::run(&exec, ctx),
         Command::Image(image) => image::run(image.command, ctx),

@@ -31,6 +31,7 @@ pub fn default_host(command: &Command) -> Result<String, CliError> {
         }
         Command::Ca(_)
         | Command::Check(_)
+        | Command::Completion(_)
         | Command::Daemon(_)
         | Command::Demo(_)
         | Command::Exec(_)

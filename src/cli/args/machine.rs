@@ -1,4 +1,4 @@
-//! `check`, `upgrade` and `uninstall`.
+//! `check`, `completion`, `upgrade` and `uninstall`.
 
 use argh::{ArgsInfo, FromArgs};
 
@@ -33,4 +33,13 @@ pub struct Uninstall {
     /// do not prompt for confirmation
     #[argh(switch, short = 'f')]
     pub force: bool,
+}
+
+/// Print the completion script for a shell
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "completion", note = "(bash|zsh|fish)")]
+pub struct Completion {
+    /// the shell
+    #[argh(positional)]
+    pub shell: String,
 }

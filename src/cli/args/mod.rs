@@ -37,6 +37,7 @@ pub struct Skep {
 pub enum Command {
     Ca(swarm::Ca),
     Check(machine::Check),
+    Completion(machine::Completion),
     Daemon(system::Daemon),
     Demo(system::Demo),
     Exec(exec::Exec),
