@@ -3,7 +3,7 @@
 # the same bytes each time.
 #   usage: sudo cross/build.sh [TARGET…]     TARGET is one of: x86_64 aarch64 armv7 armv6 (default: all)
 #
-# Leaves in dist/: skep-VERSION-TARGET, the same as .tar.gz with units and licences, and SHA256SUMS; files of
+# Leaves in dist/: skep-VERSION-TARGET, its .tar.gz and .deb, install.sh and SHA256SUMS (cross/package.sh); files of
 # an earlier run are removed. What was built is kept below target/cross, so that a second run builds only what
 # has changed; there the binaries with their symbols are, too. For the target PROVED, tests/release/processor.rs is
 # built beside them, for tests/release.sh. Works on one target at a time: about ten
@@ -113,22 +113,10 @@ build() {
   mkdir -p "$cache/symbols" dist
   cp "$cache/build/$triple/release/skep" "$cache/symbols/$name"
   [ ${#proof[@]} = 0 ] || cp "$cache/build/$triple/release/examples/processor" "$cache/symbols/processor-$target"
-  llvm-objcopy --strip-all "$cache/symbols/$name" "dist/$name"
-  pack "$name" "$triple"
+  llvm-objcopy --strip-all "$cache/symbols/$name" "$cache/$name"
+  python3 cross/licences.py "$triple" "$zig" ${notices[@]+"${notices[0]}"} >"$cache/$name.licences"
+  cross/package.sh "$cache/$name" "$cache/$name.licences" "$version" "$target" dist
   say "   $(stat -c %s "dist/$name") bytes"
-}
-
-# Binary, units and the licences of all that is in the binary.
-pack() {
-  local name=$1 triple=$2 folder=$cache/pack/$1
-  rm -rf "$folder"
-  mkdir -p "$folder"
-  install -m 755 "dist/$name" "$folder/skep"
-  install -m 644 systemd/*.service LICENSE "$folder/"
-  python3 cross/licences.py "$triple" "$zig" ${notices[@]+"${notices[0]}"} >"$folder/LICENCES-OF-PARTS.txt"
-  tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner --mode=go=rX,u+w \
-    -C "$cache/pack" -c "$name" | gzip -9n >"dist/$name.tar.gz"
-  rm -rf "$folder"
 }
 
 [ $# -gt 0 ] || set -- "${all[@]}"
@@ -136,11 +124,10 @@ for target; do triple "$target" >/dev/null; done
 trap give_back EXIT
 # An older file must not stand beside the sums of new ones.
 rm -f dist/skep-* dist/SHA256SUMS
-need_packages cc:gcc git:git tar:tar gzip:gzip llvm-objcopy:llvm
+need_packages cc:gcc git:git tar:tar gzip:gzip llvm-objcopy:llvm dpkg-deb:dpkg
 [ -n "${SOURCE_DATE_EPOCH:-}" ] || SOURCE_DATE_EPOCH=$(epoch)
 export SOURCE_DATE_EPOCH
 need_rust
 need_zig
 for target; do build "$target"; done
-(cd dist && sha256sum skep-"$version"-* >SHA256SUMS)
 say "dist/: $(ls dist | tr '\n' ' ')"

@@ -11,10 +11,11 @@ use skep::daemon::handle::Handle;
 use skep::daemon::options::{EXEC_ROOT_DEFAULT, Options};
 use skep::daemon::{Fatal, StopApi};
 use skep::host::heap::Heap;
-use skep::host::installed::{Running, has_left_something};
+use skep::host::installed::{Running, has_left_something, is_packaged};
 use skep::host::prerequisites::{self, Verdict};
 use skep::host::start::{self, DaemonOptions};
 use skep::host::systemd;
+use skep::host::uninstall::Binary;
 use skep::host::upgrade::Upgraded;
 use skep::host::{self, address};
 
@@ -147,14 +148,21 @@ fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
     let done =
         host::upgrade::upgrade(file, &program, daemon.as_ref()).map_err(|err| chain::text(&err))?;
     let Upgraded { old, new } = done;
-    Ok(match daemon {
+    let mut message = match daemon {
         Some(_) => {
             format!("skep {new} runs in the place of {old}; containers and connections went on.")
         }
         None => {
             format!("skep {new} is in the place of {old}; no daemon runs (start it: skep init).")
         }
-    })
+    };
+    if file != program && is_packaged(&program) {
+        message.push_str(
+            "\nThe replaced binary belongs to the skep package. dpkg reports the old version until \
+             you install the matching .deb.",
+        );
+    }
+    Ok(message)
 }
 
 fn check_uninstall(data_root: &Path) -> Result<bool, String> {
@@ -167,15 +175,17 @@ fn uninstall(data_root: &Path) -> Result<String, String> {
     must_be_root()?;
     let (daemon, program) = installed(data_root)?;
     let exec_root = daemon.as_ref().map_or(Path::new(EXEC_ROOT_DEFAULT), Running::exec_root);
-    let whole = host::uninstall::uninstall(data_root, exec_root, &program, daemon.as_ref())
+    let binary = host::uninstall::uninstall(data_root, exec_root, &program, daemon.as_ref())
         .map_err(|err| chain::text(&err))?;
-    Ok(if whole {
-        "skep is removed from this machine.".to_owned()
-    } else {
-        format!(
-            "This daemon is removed; {} stays, because another one is started from it.",
-            program.display()
-        )
+    let program = program.display();
+    Ok(match binary {
+        Binary::Removed => "skep is removed from this machine.".to_owned(),
+        Binary::InUse => format!(
+            "This daemon is removed; {program} stays, because another one is started from it."
+        ),
+        Binary::Packaged => format!(
+            "The daemon and its data are removed. To remove {program}, run: apt remove skep"
+        ),
     })
 }
 

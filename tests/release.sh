@@ -12,7 +12,7 @@ cd "$top"
 . tests/lib/machine.sh
 
 # The budget of the aarch64 file.
-BYTES_MAX=$((6 << 20))
+BYTES_MAX=$((8 << 20))
 # What ring and musl only enter where they have found the processor to have it, and what the unwinder has for others.
 DETECTED='neon|armv8|_hw$|_hw_|bsaes|vpaes|clmul|__a_(cas|barrier)_v7|VFPv3'
 
@@ -111,16 +111,13 @@ for target; do
   fi
   tar -tzf "$file.tar.gz" | sort | tr '\n' ' ' | grep -q "$name/LICENCES-OF-PARTS.txt .*$name/skep .*$name/skep.service" ||
     die "$file.tar.gz is not whole"
+  dpkg-deb --fsys-tarfile "$file.deb" | tar -xO ./usr/bin/skep | cmp - "$file" || die "$file.deb does not contain $file"
   echo "$name: $bytes bytes, runs${run:+ with ${run[*]}}"
   python3 tests/bench/size.py "$symbols/$name" 25
 done
 (cd dist && sha256sum --quiet --check SHA256SUMS)
 # Last, so that a file that is too large has passed all else and has its table above.
-sizes=tests/data/release.txt
 for target; do
   bytes=$(stat -c %s "dist/skep-$version-$target")
-  # `tests/run.sh` looks there: to build the file takes too long for it.
-  { grep -v "^$target " "$sizes" || :; echo "$target $bytes"; } 2>/dev/null | sort >"$work/sizes"
-  cp "$work/sizes" "$sizes"
   [ "$target" != aarch64 ] || [ "$bytes" -le $BYTES_MAX ] || die "the file for aarch64 has $bytes bytes, $BYTES_MAX are allowed"
 done

@@ -10,6 +10,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -190,6 +191,15 @@ impl Running {
     }
 }
 
+/// Whether `program` is a file of the Debian package.
+#[must_use]
+pub fn is_packaged(program: &Path) -> bool {
+    // A machine without dpkg has no such package.
+    Command::new("dpkg-query").args(["--listfiles", "skep"]).output().is_ok_and(|output| {
+        String::from_utf8_lossy(&output.stdout).lines().any(|file| Path::new(file) == program)
+    })
+}
+
 /// Whether a daemon needs this program: one that runs, or one that systemd may start.
 #[must_use]
 pub fn is_needed(program: &Path) -> bool {
@@ -271,7 +281,7 @@ fn without_mark(path: PathBuf) -> PathBuf {
 mod tests {
     use std::cell::RefCell;
     use std::io::Read as _;
-    use std::process::{Command, Stdio};
+    use std::process::Stdio;
 
     use nix::fcntl::{Flock, FlockArg};
 

@@ -46,6 +46,14 @@ const EXEC: [&str; 18] = [
     "volumes",
 ];
 
+/// Where `cross/install.sh` puts the binary and its completion scripts.
+const LOCAL_BINARY: &str = "/usr/local/bin/skep";
+const LOCAL_COMPLETIONS: [&str; 3] = [
+    "/usr/local/share/bash-completion/completions/skep",
+    "/usr/local/share/zsh/site-functions/_skep",
+    "/etc/fish/completions/skep.fish",
+];
+
 /// What may go wrong.
 #[derive(Debug, thiserror::Error)]
 pub enum UninstallError {
@@ -66,8 +74,18 @@ pub enum UninstallError {
     },
 }
 
-/// Removes the daemon, what it has kept, and the program; false when that stays, because another daemon is
-/// started from it. May be repeated after a failure.
+/// What [`uninstall`] did with the binary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Binary {
+    /// Deleted.
+    Removed,
+    /// Kept, because another daemon runs it.
+    InUse,
+    /// Kept, because the package manager owns it.
+    Packaged,
+}
+
+/// Removes the daemon, its data and the binary. May be repeated after a failure.
 ///
 /// # Errors
 /// What cannot be removed.
@@ -76,7 +94,7 @@ pub fn uninstall(
     exec_root: &Path,
     program: &Path,
     daemon: Option<&Running>,
-) -> Result<bool, UninstallError> {
+) -> Result<Binary, UninstallError> {
     match daemon {
         Some(daemon) => daemon.remove()?,
         // Its unit may wait for the next boot.
@@ -97,12 +115,18 @@ pub fn uninstall(
         empty(data_root, &DATA)?;
     }
     if installed::is_needed(program) {
-        return Ok(false);
+        return Ok(Binary::InUse);
     }
-    for file in leftovers(program).iter().map(PathBuf::as_path).chain([program]) {
-        gone(file, fs::remove_file(file))?;
+    let remove = |file: &Path| gone(file, fs::remove_file(file));
+    leftovers(program).iter().try_for_each(|file| remove(file))?;
+    if installed::is_packaged(program) {
+        return Ok(Binary::Packaged);
     }
-    Ok(true)
+    if program == Path::new(LOCAL_BINARY) {
+        LOCAL_COMPLETIONS.iter().map(Path::new).try_for_each(remove)?;
+    }
+    remove(program)?;
+    Ok(Binary::Removed)
 }
 
 /// Removes the packet rules and links of a daemon that has not ended in order. Without `nft` nobody can;
@@ -197,7 +221,8 @@ mod tests {
             fs::create_dir_all(data.join("images/of-mine")).unwrap();
             fs::write(&program, "").unwrap();
             fs::write(dir.join("skep.before-upgrade"), "").unwrap();
-            assert!(uninstall(&data, &dir.join("exec"), &program, None).unwrap());
+            let binary = uninstall(&data, &dir.join("exec"), &program, None).unwrap();
+assert_eq!(binary, Binary::Removed);
             assert!(!program.exists() && !dir.join("skep.before-upgrade").exists());
         };
         remove();

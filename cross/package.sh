@@ -1,0 +1,69 @@
+#!/usr/bin/env bash
+# Adds a built binary to a release folder: skep-VERSION-TARGET, its .tar.gz and .deb, install.sh and SHA256SUMS.
+#   usage: cross/package.sh BINARY LICENCES VERSION TARGET FOLDER
+#
+# LICENCES is the output of cross/licences.py. The same inputs and SOURCE_DATE_EPOCH give the same bytes.
+set -euo pipefail
+[ $# = 5 ] || { echo "usage: cross/package.sh BINARY LICENCES VERSION TARGET FOLDER" >&2 && exit 2; }
+binary=$1 licences=$2 version=$3 target=$4 out=$5
+name=skep-$version-$target
+top=$(cd "$(dirname "$0")/.." && pwd)
+completions=$top/src/cli/completion
+export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0} LC_ALL=C
+umask 022
+
+case $target in
+x86_64) architecture=amd64 ;;
+aarch64) architecture=arm64 ;;
+# Raspberry Pi OS uses the name armhf for ARMv6 too.
+armv7 | armv6) architecture=armhf ;;
+*) echo "error: unknown target '$target': use x86_64, aarch64, armv7 or armv6" >&2 && exit 2 ;;
+esac
+
+build_archive() {
+  local root=$work/$name
+  install -D -m 755 "$binary" "$root/skep"
+  install -m 644 "$top"/systemd/*.service "$top/LICENSE" "$root/"
+  install -m 644 "$licences" "$root/LICENCES-OF-PARTS.txt"
+  install -D -m 644 -t "$root/completions" "$completions"/skep.{bash,zsh,fish}
+  tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -C "$work" -c "$name" |
+    gzip -n >"$out/$name.tar.gz"
+}
+
+build_deb() {
+  local root=$work/deb share=$work/deb/usr/share kib
+  install -D -m 755 "$binary" "$root/usr/bin/skep"
+  install -D -m 644 "$completions/skep.bash" "$share/bash-completion/completions/skep"
+  install -D -m 644 "$completions/skep.zsh" "$share/zsh/vendor-completions/_skep"
+  install -D -m 644 "$completions/skep.fish" "$share/fish/vendor_completions.d/skep.fish"
+  mkdir -p "$share/doc/skep"
+  cat "$top/LICENSE" "$licences" >"$share/doc/skep/copyright"
+  install -D -m 755 -t "$root/DEBIAN" "$top"/cross/deb/{postinst,prerm}
+  (cd "$root" && find usr -type f | sort | xargs md5sum >DEBIAN/md5sums)
+  # Not du, whose result depends on the file system.
+  kib=$(($(find "$root/usr" -type f -exec cat {} + | wc -c) / 1024 + 1))
+  cat >"$root/DEBIAN/control" <<EOF
+Package: skep
+Version: ${version/-/\~}
+Architecture: $architecture
+Maintainer: The skep project
+Installed-Size: $kib
+Depends: runc, nftables
+Section: admin
+Priority: optional
+Description: Docker swarm mode in one small static binary
+ Runs replicated container services on a cluster of small Linux machines.
+ This build is for $target. Start with "skep init" or "skep join".
+EOF
+  find "$root" -exec touch -d "@$SOURCE_DATE_EPOCH" {} +
+  dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$out/$name.deb" >/dev/null
+}
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+install -D -m 755 "$binary" "$out/$name"
+install -m 755 "$top/cross/install.sh" "$out/"
+build_archive
+build_deb
+cd "$out"
+sha256sum install.sh "skep-$version"-* >SHA256SUMS
