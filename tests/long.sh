@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # What takes longer than a change may wait for, a stage at a time. Each stage writes a dated result
 # below target/long/ that a note can quote.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults timing mesh systemd vm bench soak release again hybrid deny advisories clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults timing mesh systemd vm bench soak install release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-stages=(sim sabotage kills faults timing mesh systemd bench soak release again hybrid deny advisories clone vm)
+stages=(sim sabotage kills faults timing mesh systemd bench soak install release again hybrid deny advisories clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
@@ -84,6 +84,9 @@ stage_bench() {
 
 # Twenty minutes of containers that come and go.
 stage_soak() { tests/bench/soak.sh; }
+
+# The Debian package, the install script and `cargo install --git`.
+stage_install() { tests/install.sh; }
 
 # The files for every kind of board.
 stage_release() { tests/release.sh; }
