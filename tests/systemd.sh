@@ -2,57 +2,10 @@
 # skep under a real systemd without a virtual machine: init, upgrade, an upgrade that is taken back, uninstall.
 #   usage: sudo tests/systemd.sh [BINARY]     (default: the debug build; takes some seconds)
 #
-# systemd is process 1 of namespaces of its own. It sees this machine's files with a layer in memory on top,
-# so nothing that it or skep writes is left. For cgroup version 1 and hybrid; tests/vm.sh is for version 2.
+# Runs in tests/lib/sandbox.sh, on cgroup v1 or hybrid. tests/vm.sh covers cgroup v2.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 . "$top/tests/lib/tools.sh"
-own=/sys/fs/cgroup/systemd/skep-systemd-test-$$
-
-# Makes the machine's files and becomes its process 1.
-boot() {
-  local work=$1 root=$1/root folder device
-  mount --make-rprivate /
-  mount -t tmpfs -o size=2G tmpfs "$work"
-  mkdir "$work"/{upper,layer,root,proc}
-  mount -t overlay -o "lowerdir=/,upperdir=$work/upper,workdir=$work/layer" overlay "$root"
-  # Settings of the kernel that are no namespace's own cannot be written.
-  mount -t proc proc "$root/proc"
-  mount -t proc proc "$work/proc"
-  mount --bind "$root/proc/sys" "$root/proc/sys"
-  mount -o remount,bind,ro "$root/proc/sys"
-  mount --bind "$work/proc/sys/net" "$root/proc/sys/net"
-  mount --rbind /sys "$root/sys"
-  mount -t tmpfs tmpfs "$root/dev"
-  for device in null zero full random urandom tty; do
-    touch "$root/dev/$device"
-    mount --bind "/dev/$device" "$root/dev/$device"
-  done
-  # No overlay can be mounted on an overlay.
-  mkdir -p "$root/var/lib/skep"
-  for folder in "$root"/{run,tmp,var/lib/skep}; do mount -t tmpfs -o mode=755 tmpfs "$folder"; done
-  # Nothing of what this machine starts at its boot.
-  for folder in "$root"/{lib,etc}/systemd/system/*.wants "$root/lib/systemd/system-generators"; do
-    [ ! -d "$folder" ] || mount -t tmpfs tmpfs "$folder"
-  done
-  cp "$SKEP_TESTED" "$root/usr/local/bin/skep"
-  # The clone may be invisible inside: below /tmp or /run, or on another file system.
-  install -D "$top/tests/systemd.sh" "$root/run/tests/systemd.sh"
-  install -D "$top/tests/lib/tools.sh" "$root/run/tests/lib/tools.sh"
-  # systemd exits with the unit, even if the script cannot start.
-  printf '[Unit]\nSuccessAction=exit\nFailureAction=exit\n' >"$root/etc/systemd/system/tested.service"
-  printf '[Service]\nExecStart=/bin/bash %s inside\nStandardOutput=file:%s\nStandardError=inherit\n' \
-    /run/tests/systemd.sh /run/said >>"$root/etc/systemd/system/tested.service"
-  mkdir "$root/run/old"
-  # Shared with who waits outside.
-  touch "$root/run/said"
-  mount --bind "$SKEP_SAID" "$root/run/said"
-  cd "$root"
-  pivot_root . run/old
-  umount -l /run/old
-  exec env -i container=lxc PATH=/usr/sbin:/usr/bin:/sbin:/bin \
-    /lib/systemd/systemd --system --unit=tested.service --log-level=err
-}
 
 main_pid() { systemctl show --property=MainPID --value skep; }
 container() { pgrep -f 'hello$'; }
@@ -66,7 +19,7 @@ goes_on() {
 inside() {
   local before daemon said
   export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
-  ip link set lo up
+  install skep /usr/local/bin/skep
   skep init --advertise-addr 127.0.0.1 >/dev/null || die "skep init"
   systemctl is-active -q skep && systemctl is-enabled -q skep || die "the unit is not active and enabled"
   skep service create -q --name web --publish 80:80 skep/hello >/dev/null || die "service create"
@@ -128,27 +81,15 @@ open(sys.argv[1], "w").write(text + line + "%08x\n" % zlib.crc32(text.encode()))
   echo "systemd: passed"
 }
 
-case ${1:-} in
-boot) boot "$2" ;;
-inside)
-  (inside) || :
-  ;;
-*)
+if [ -n "${SKEP_SANDBOX:-}" ]; then
+  (inside) || exit 1
+else
   need_root tests/systemd.sh
-  need_packages /lib/systemd/systemd:systemd python3:python3 ip:iproute2 nft:nftables runc:runc curl:curl strip:binutils pgrep:procps
-  [ -d "${own%/*}" ] || not_run "this machine has only cgroup v2; 'tests/long.sh vm' tests the unit there"
+  need_packages python3:python3 nft:nftables runc:runc curl:curl strip:binutils pgrep:procps
   work=$(mktemp -d "${TMPDIR:-/tmp}/skepsystemd.XXXXXX")
-  trap 'rm -rf "$work"; find "$own" -depth -type d -exec rmdir {} +' EXIT
+  trap 'rm -rf "$work"' EXIT
   strip -o "$work/skep" "${1:-$(ls "$top"/target/*/debug/skep | head -n 1)}"
-  mkdir -p "$own" "$work/mnt"
-  export SKEP_TESTED=$work/skep SKEP_SAID=$work/said
-  : >"$SKEP_SAID"
-  (
-    echo "$BASHPID" >"$own/cgroup.procs"
-    exec timeout --kill-after=5 300 unshare --mount --pid --fork --net --uts --ipc --kill-child=KILL \
-      bash "$0" boot "$work/mnt"
-  ) || :
-  cat "$SKEP_SAID"
-  grep -qx 'systemd: passed' "$SKEP_SAID"
-  ;;
-esac
+  # The clone may be invisible inside: below /tmp or /run, or on another file system.
+  (cd "$top" && cp --parents tests/systemd.sh tests/lib/tools.sh "$work")
+  "$top/tests/lib/sandbox.sh" "$work" tests/systemd.sh
+fi
