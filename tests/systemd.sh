@@ -53,6 +53,8 @@ inside() {
 
   # A unit as an earlier release has written it follows; one that somebody has changed does not.
   local unit=/etc/systemd/system/skep.service tries
+  # A daemon that has just started would update the unit while this test edits it.
+  systemctl stop skep || die "the daemon does not stop"
   cp "$unit" /tmp/unit
   python3 -c '
 import sys, zlib
