@@ -79,7 +79,7 @@ kernel_objects() {
     ip netns list | sed 's/^/netns /'
     ip -o link | sed 's/^[0-9]*: \([^:@]*\).*/link \1/'
     nft list tables | sed 's/^/nft /'
-    find /sys/fs/cgroup -type d -path '*/skep-*' | sed 's/^/cgroup /'
+    find /sys/fs/cgroup -ignore_readdir_race -type d -name 'skep-*' -prune | sed 's/^/cgroup /'
   } | sort
 }
 

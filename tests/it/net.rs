@@ -37,8 +37,12 @@ struct Root(PathBuf);
 impl Root {
     fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let name =
-            format!("skep-net-{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
+        // Fixed width, so that no test's path is a prefix of another's.
+        let name = format!(
+            "skep-net-{}-{:04}",
+            std::process::id(),
+            NUMBER.fetch_add(1, Ordering::Relaxed)
+        );
         let path = std::env::temp_dir().join(name);
         fs::create_dir_all(&path).unwrap();
         Self(path)

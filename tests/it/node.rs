@@ -67,7 +67,8 @@ impl Node {
     fn start_prepared(extra: &[&str], prepare: impl FnOnce(&Path)) -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests need root: sudo tests/run.sh");
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        let netns = format!("skt{}n{n}", std::process::id());
+        // Fixed width, so that no test's path is a prefix of another's.
+        let netns = format!("skt{}n{n:04}", std::process::id());
         let dir = std::env::temp_dir().join(&netns);
         fs::create_dir_all(&dir).expect("test folder");
         must(Command::new("ip").args(["netns", "add", &netns]));

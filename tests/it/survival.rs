@@ -205,7 +205,17 @@ until "$1" image rm tried:1; do sleep 0.05; done
 "#;
 
 #[test]
-fn every_fail_point_is_survived() {
+fn even_fail_points_are_survived() {
+    survive_fail_points(0);
+}
+
+#[test]
+fn odd_fail_points_are_survived() {
+    survive_fail_points(1);
+}
+
+/// Crashes the daemon at every second fail point, so that the two halves can run in parallel.
+fn survive_fail_points(first: usize) {
     let mut node = Node::swarm();
     node.ok(&["service", "create", "-q", "-d", "--name", "steady", "-p", "8080:80", "skep/hello"]);
     node.wait_running("steady", 1);
@@ -215,7 +225,7 @@ fn every_fail_point_is_survived() {
     let before = belongings(&node);
     let mut unpassed = Vec::new();
     let only = std::env::var("POINT").ok();
-    for point in skep::host::failpoint::Point::ALL {
+    for point in skep::host::failpoint::Point::ALL.iter().skip(first).step_by(2) {
         if only.as_ref().is_some_and(|only| only != point.name()) {
             continue;
         }
@@ -252,10 +262,8 @@ fn every_fail_point_is_survived() {
         node.ok(&["volume", "prune", "-f", "--all"]);
     }
     // The proxy runs all the time here; its start has a test of its own.
-    if only.is_some() {
-        return;
-    }
-    assert_eq!(unpassed, ["proxy.started"], "fail points that the work above does not pass");
+    unpassed.retain(|name| *name != "proxy.started");
+    assert!(unpassed.is_empty(), "the workload does not reach these fail points: {unpassed:?}");
 }
 
 #[test]

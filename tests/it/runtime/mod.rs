@@ -35,7 +35,8 @@ struct World {
 impl World {
     fn new() -> Self {
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("skep-it-rt-{}-{n}", std::process::id());
+        // Fixed width, so that no test's path is a prefix of another's.
+        let name = format!("skep-it-rt-{}-{n:04}", std::process::id());
         let base = std::env::temp_dir().join(&name);
         make_image(&base.join("image"));
         let config = RuntimeConfig {
