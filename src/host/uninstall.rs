@@ -133,7 +133,11 @@ pub fn uninstall(
 /// they go with the next start of the machine. Its exec root may not be known: tasks that run, which alone
 /// need that, there are none.
 fn take_off_network(data_root: &Path) {
-    let config = NetConfig { data_root: data_root.to_owned(), exec_root: data_root.join("node"), allow_transit: false };
+    let config = NetConfig {
+        data_root: data_root.to_owned(),
+        exec_root: data_root.join("node"),
+        allow_transit: false,
+    };
     if let Err(err) = Net::open(config).and_then(|net| net.teardown_all()) {
         log::warn!("{}", chain::text(&err));
     }
@@ -222,7 +226,7 @@ mod tests {
             fs::write(&program, "").unwrap();
             fs::write(dir.join("skep.before-upgrade"), "").unwrap();
             let binary = uninstall(&data, &dir.join("exec"), &program, None).unwrap();
-assert_eq!(binary, Binary::Removed);
+            assert_eq!(binary, Binary::Removed);
             assert!(!program.exists() && !dir.join("skep.before-upgrade").exists());
         };
         remove();
