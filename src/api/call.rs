@@ -110,8 +110,8 @@ impl<'a> Call<'a> {
 /// With Docker's text when it is not JSON of that shape.
 pub fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let mut values = serde_json::Deserializer::from_slice(bytes);
-    let value = T::deserialize(&mut values)
-        .map_err(|e| ApiError::invalid(format!("invalid JSON: {e}")))?;
+    let value =
+        T::deserialize(&mut values).map_err(|e| ApiError::invalid(format!("invalid JSON: {e}")))?;
     values.end().map_err(|_more| ApiError::invalid("unexpected content after JSON"))?;
     Ok(value)
 }

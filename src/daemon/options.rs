@@ -145,7 +145,8 @@ fn check_flags(words: &[&str]) -> Result<(), String> {
     while let Some(word) = rest.next() {
         let hidden = matches!(*word, "--failpoint" | "--clock-offset");
         let found = known().any(|flag| flag.long == *word) || *word == "-H" || hidden;
-        let is_switch = known().any(|flag| flag.long == *word && flag.kind == argh::FlagInfoKind::Switch);
+        let is_switch =
+            known().any(|flag| flag.long == *word && flag.kind == argh::FlagInfoKind::Switch);
         let why = match word.strip_prefix("--") {
             _ if matches!(*word, "--help" | "-h") => return Ok(()),
             _ if is_switch => continue,

@@ -156,7 +156,8 @@ mod tests {
 
     #[test]
     fn offers_nothing_for_free_text() {
-        for line in ["-H ", "service create nginx --", "image ls -- -", "nope ", "completion zsh "] {
+        for line in ["-H ", "service create nginx --", "image ls -- -", "nope ", "completion zsh "]
+        {
             assert_eq!(candidates(line), "", "{line}");
         }
     }

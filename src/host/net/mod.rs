@@ -328,12 +328,7 @@ impl Net {
         let removed = self.nft.apply("remove the table", &text).map_err(NetError::Nft);
         let closed = self.forward_no_more().map_err(NetError::Nft);
         let undelivered = socket.deliver_no_more(self.names.mark).map_err(NetError::Host);
-        tasks
-            .and(routes)
-            .and(removed)
-            .and(closed)
-            .and(undelivered)
-            .and(restored)
+        tasks.and(routes).and(removed).and(closed).and(undelivered).and(restored)
     }
 
     /// Puts the table back if another program has flushed it; true if it was gone.

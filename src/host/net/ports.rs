@@ -82,7 +82,8 @@ fn render(addresses: &[TaskAddress], ports: &[Port], gateway: Ipv4Addr) -> Optio
     // Conntrack changes the source port of a reply that collides with a redirected flow.
     let port = "ct original proto-src";
     let reply = format!("ip daddr . udp dport . {port}");
-    let rewrite = format!("update @clients {{ {reply} }} ip saddr set {first} udp sport set {port}");
+    let rewrite =
+        format!("update @clients {{ {reply} }} ip saddr set {first} udp sport set {port}");
     Some(format!(
         r"add table ip skep_ports
 delete table ip skep_ports

@@ -25,7 +25,8 @@ impl NodeKey {
     /// # Errors
     /// When the kernel gives no random numbers.
     pub fn generate() -> Result<Self, PkiError> {
-        let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|err| made("a key", &err))?;
+        let pair =
+            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|err| made("a key", &err))?;
         Ok(Self { pkcs8: pair.serialize_der() })
     }
 
