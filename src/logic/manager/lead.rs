@@ -47,6 +47,9 @@ impl Manager {
                 raft::Output::Committed { entries } => {
                     for entry in entries {
                         self.committed(now, entry, out);
+                        if self.broken {
+                            return;
+                        }
                     }
                 }
                 raft::Output::Restored { snapshot } => self.restored(&snapshot, out),
@@ -268,7 +271,7 @@ impl Manager {
         let grown = self.grown_bytes >= enough;
         // A majority may have what this disk has not: the log goes on behind a snapshot only where
         // it holds the snapshot's entry.
-        if !grown || self.committed.index() > self.raft.durable_index() {
+        if self.broken || !grown || self.committed.index() > self.raft.durable_index() {
             return;
         }
         self.grown_bytes = 0;
