@@ -18,6 +18,7 @@ use skep::host::systemd;
 use skep::host::uninstall::Binary;
 use skep::host::upgrade::Upgraded;
 use skep::host::{self, address};
+use skep::model::cluster::FEATURE_LEVEL;
 
 // `cross/static_link.rs` handles glibc. Some distributions also link musl dynamically by default.
 #[cfg(all(target_env = "musl", not(target_feature = "crt-static")))]
@@ -57,6 +58,7 @@ fn main() -> ExitCode {
     match words.split_first() {
         Some((&"proxy", rest)) => skep::proxy::run(rest),
         Some((&"hello", _)) => skep::hello::run(),
+        Some((&host::upgrade::LEVEL_FLAG, [])) => printed(&format!("{FEATURE_LEVEL}\n")),
         Some(_) | None => {
             let hooks = Hooks {
                 start_daemon,
@@ -142,11 +144,12 @@ fn look_at_machine(data_root: &Path, with_ports: bool) -> Result<Vec<Needed>, St
     Ok(found.collect())
 }
 
-fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
+fn upgrade(file: &Path, data_root: &Path, cluster_level: u32) -> Result<String, String> {
     must_be_root()?;
     let (daemon, program) = installed(data_root)?;
-    let done =
-        host::upgrade::upgrade(file, &program, daemon.as_ref()).map_err(|err| chain::text(&err))?;
+    let level = cluster_level.max(host::stored_level::of_tasks(data_root));
+    let done = host::upgrade::upgrade(file, &program, daemon.as_ref(), level)
+        .map_err(|err| chain::text(&err))?;
     let Upgraded { old, new } = done;
     let mut message = match daemon {
         Some(_) => {

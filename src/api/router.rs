@@ -31,6 +31,8 @@ pub enum Route<'a> {
     SwarmUnlock,
     /// `GET /swarm/unlockkey`
     SwarmUnlockKey,
+    /// `POST /swarm/finalize-upgrade`
+    SwarmFinalizeUpgrade,
     /// `/skep/shutdown`, which Docker does not have
     Shutdown,
     /// `GET /nodes`
@@ -189,6 +191,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("swarm", "join") => Route::SwarmJoin,
         ("swarm", "update") => Route::SwarmUpdate,
         ("swarm", "leave") => Route::SwarmLeave,
+        ("swarm", "finalize-upgrade") => Route::SwarmFinalizeUpgrade,
         ("swarm", "unlock") => Route::SwarmUnlock,
         ("skep", "shutdown") => Route::Shutdown,
         ("services", "create") => Route::ServiceCreate,

@@ -7,6 +7,7 @@ use super::context::{Context, confirmed};
 use super::error::{CliError, plain};
 use super::table::align;
 use super::{Hooks, Needed};
+use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::Info;
 
 /// Where the daemon's state is when nothing says otherwise.
@@ -62,9 +63,36 @@ fn data_root(given: Option<&str>) -> PathBuf {
 
 /// Replaces the program of this machine's daemon by another.
 pub fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+    let file = match (&args.file, args.finalize) {
+        (Some(file), false) => file,
+        (None, true) => return finalize_upgrade(ctx),
+        (Some(_), true) | (None, false) => {
+            return Err(plain(
+                "\"skep upgrade\" requires either FILE or --finalize: run 'skep upgrade FILE' on \
+                 each node, then 'skep upgrade --finalize' on one manager",
+            ));
+        }
+    };
     let root = data_root(args.data_root.as_deref());
-    let said = (hooks.upgrade)(Path::new(&args.file), &root).map_err(plain)?;
+    // Only a running manager reports the level. Otherwise the old daemon itself rejects a newer log.
+    let info = ctx.client.get::<Info>("/info").ok();
+    let info = info.filter(|info| Path::new(&info.docker_root_dir) == root);
+    let level = info.and_then(|info| info.swarm.cluster).map_or(0, |it| it.feature_level);
+    let said = (hooks.upgrade)(Path::new(file), &root, level).map_err(plain)?;
     ctx.line(&said)
+}
+
+/// Ends the rollback window of the cluster.
+fn finalize_upgrade(ctx: &mut Context) -> Result<(), CliError> {
+    // A daemon at level 1 reports no level and does not have the route.
+    if ctx.client.get::<Swarm>("/swarm")?.feature_level == 0 {
+        return Err(plain("this node's daemon is an older release: run 'skep upgrade FILE' first"));
+    }
+    ctx.client.post_empty("/swarm/finalize-upgrade")?;
+    let level = ctx.client.get::<Swarm>("/swarm")?.feature_level;
+    ctx.line(&format!(
+        "The swarm is at feature level {level}. Its managers can no longer roll back."
+    ))
 }
 
 /// Leaves the swarm and removes skep from this machine.

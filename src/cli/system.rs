@@ -219,6 +219,9 @@ fn swarm(out: &mut String, swarm: &SwarmInfo) -> fmt::Result {
 fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result {
     writeln!(out, "  ClusterID: {}\n  Managers: {}", cluster.id, swarm.managers)?;
     writeln!(out, "  Nodes: {}", swarm.nodes)?;
+    if cluster.feature_level > 0 {
+        writeln!(out, "  Feature Level: {}", cluster.feature_level)?;
+    }
     if !cluster.default_addr_pool.is_empty() {
         writeln!(out, "  Default Address Pool: {}  ", cluster.default_addr_pool.join("  "))?;
         writeln!(out, "  SubnetSize: {}", cluster.subnet_size)?;

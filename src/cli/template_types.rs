@@ -89,6 +89,7 @@ Peer NodeID Addr Name IP
 Runtime Path RuntimeArgs:[]text Status:{}text
 Swarm Meta:@ ID Version:Version CreatedAt:time UpdatedAt:time Spec:SwarmSpec TLSInfo:TlsInfo
 Swarm RootRotationInProgress:truth DefaultAddrPool:[]text SubnetSize:number DataPathPort:number JoinTokens:*Empty
+Swarm FeatureLevel:number
 SwarmSpec Annotations:@ Name Labels:{}text Orchestration:OrchestrationConfig Raft:RaftConfig
 SwarmSpec Dispatcher:DispatcherConfig CAConfig:CaConfig TaskDefaults:TaskDefaults
 SwarmSpec EncryptionConfig:EncryptionConfig

@@ -17,9 +17,12 @@ use super::logs::Said;
 use crate::base::chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::{Span, Time};
+use crate::logic::codec::CodecError;
 use crate::logic::manager::io::{Command, CommandError, Input, Reply};
 use crate::logic::manager::wire::{self, Answer, Asked};
 use crate::model::peer::AskedLogs;
+use crate::model::schema::BASE_LEVEL;
+use crate::model::wire::WireError;
 
 /// Most commands that wait for their answer at once.
 const WAITING_MAX: usize = 1_024;
@@ -101,12 +104,7 @@ impl Brain {
 
     /// Another manager asks for its user.
     pub(super) fn forward_asked(&mut self, from: NodeId, bytes: &[u8], answer: Sender<Vec<u8>>) {
-        let refuse = |error: CommandError| {
-            match wire::encode_answer(&Answer::new(Err(error))) {
-                Ok(bytes) => tell(&answer, bytes),
-                Err(err) => log::warn!("cannot tell a refusal: {}", chain::text(&err)),
-            };
-        };
+        let refuse = |error| self.respond_to_manager(&answer, Err(error));
         let member = self.node.seat.as_ref().is_some_and(|seat| {
             let node = seat.manager.store().node(from);
             node.is_some_and(|node| node.manager.is_some())
@@ -123,6 +121,19 @@ impl Brain {
             return refuse(CommandError::Busy(BUSY.to_owned()));
         }
         self.put_as(asked.request, asked.command, Waiter::Manager { answer });
+    }
+
+    /// The feature level that every manager supports.
+    fn cluster_level(&self) -> u32 {
+        self.node.seat.as_ref().map_or(0, |seat| seat.manager.feature_level()).max(BASE_LEVEL)
+    }
+
+    /// Sends the response to a forwarded command.
+    fn respond_to_manager(&self, to: &Sender<Vec<u8>>, result: Result<Reply, CommandError>) {
+        match wire::encode_answer(&Answer::new(result), self.cluster_level()) {
+            Ok(bytes) => tell(to, bytes),
+            Err(err) => log::warn!("cannot respond to another manager: {}", chain::text(&err)),
+        }
     }
 
     /// The leader answered what was passed on, or it could not be reached.
@@ -173,10 +184,7 @@ impl Brain {
                 };
                 reply(&answer, result.map_err(Failure::Refused));
             }
-            Waiter::Manager { answer } => match wire::encode_answer(&Answer::new(result)) {
-                Ok(bytes) => tell(&answer, bytes),
-                Err(err) => log::warn!("cannot answer another manager: {}", chain::text(&err)),
-            },
+            Waiter::Manager { answer } => self.respond_to_manager(&answer, result),
             Waiter::Join(joining) => self.joined(*joining, result),
             Waiter::Address { node, number } => self.addressed(node, number, result.is_ok()),
             Waiter::Trust => self.trust_written(result.is_ok()),
@@ -208,10 +216,21 @@ impl Brain {
         };
         if let Some(leader) = leader.filter(|_| now < since + TRIES) {
             let asked = Asked { request, command: command.clone() };
-            match wire::encode_asked(&asked) {
+            let negotiated = self.own.level_of(leader);
+            match wire::encode_asked(&asked, negotiated.unwrap_or(self.cluster_level())) {
                 Ok(bytes) => {
                     if self.node.links.forward(request, leader, bytes) {
                         return None;
+                    }
+                }
+                Err(CodecError::Wire(WireError::Level { needed, .. })) => {
+                    // Without a session the leader's level is unknown, so the command is retried.
+                    if let (Some(_), Some(seat)) = (negotiated, &self.node.seat) {
+                        return Some(CommandError::Precondition(format!(
+                            "this change needs feature level {needed}: upgrade skep on manager {}, \
+                             then run 'skep upgrade --finalize'",
+                            seat.manager.node_name(leader)
+                        )));
                     }
                 }
                 Err(err) => return Some(CommandError::Invalid(chain::text(&err))),

@@ -16,6 +16,7 @@ use crate::host::device_events::is_meant;
 use crate::host::images;
 use crate::host::net::reached;
 use crate::logic::manager::wire::DESCRIPTION_BYTES_MAX;
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{DEVICES_MAX, NodeDescription, Platform};
 
 /// How far below `/dev` devices are looked for: `/dev/bus/usb/001/002`.
@@ -57,6 +58,7 @@ pub(super) fn read(options: &Options, runc: &str) -> Facts {
             engine_version: env!("CARGO_PKG_VERSION").to_owned(),
             devices: devices(Path::new("/dev")),
             routes: Vec::new(),
+            feature_level: Some(FEATURE_LEVEL),
         },
         kernel,
         os: os_name(),
@@ -221,7 +223,7 @@ mod tests {
         assert!(found.iter().all(|path| kept.contains(path)) && kept.len() > found.len());
         assert_eq!(kept.len() + left.len(), 399);
         let description = NodeDescription { devices: kept, ..NodeDescription::default() };
-        assert!(wire::encode_description(&description).is_ok());
+        assert!(wire::encode_description(&description, FEATURE_LEVEL).is_ok());
     }
 
     #[test]

@@ -31,6 +31,8 @@ const SESSION_SOON: Span = Span::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Own {
     session: Option<(u64, Outbox)>,
+    /// The manager at the other end of `session`.
+    leader: Option<NodeId>,
     /// What was heard before the first assignments in a session with a manager that this node did not know.
     /// These prove that its epoch and term are not over: one that was given up does not know it, and calls.
     early: Option<Vec<Early>>,
@@ -63,6 +65,12 @@ impl Own {
         Self { managers, ..Self::default() }
     }
 
+    /// The feature level negotiated with `leader`, while this node has a session with it.
+    pub(super) fn level_of(&self, leader: NodeId) -> Option<u32> {
+        let (_, outbox) = self.session.as_ref().filter(|_| self.leader == Some(leader))?;
+        Some(outbox.level())
+    }
+
     fn is(&self, number: u64) -> bool {
         self.session.as_ref().is_some_and(|(it, _)| *it == number)
     }
@@ -80,6 +88,7 @@ impl Brain {
         if self.lead.is_none() && !self.own.said_ending {
             let is_known = self.own.managers.iter().any(|it| it.node == leader);
             self.own.session = Some((number, outbox));
+            self.own.leader = Some(leader);
             self.own.early = if is_known { None } else { Some(Vec::new()) };
             self.look_at_addresses();
         }
@@ -192,10 +201,10 @@ impl Brain {
     /// Tells the leader.
     pub(super) fn report(&mut self, report: &Report) {
         let Some((_, outbox)) = &self.own.session else { return };
-        let said = match wire::encode_report(report) {
+        let said = match wire::encode_report(report, outbox.level()) {
             Ok(bytes) => outbox.push_long(bytes, Message::Report),
             Err(err) => {
-                log::error!("a report is too long: {}", chain::text(&err));
+                log::error!("cannot encode a report: {}", chain::text(&err));
                 false
             }
         };

@@ -22,6 +22,7 @@ use crate::logic::manager::wire;
 use crate::model::join_token::JoinToken;
 use crate::model::node::Role;
 use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
+use crate::model::schema::BASE_LEVEL;
 
 /// The longest that a join may take (Docker's).
 const JOIN_MAX: Duration = Duration::from_secs(20);
@@ -88,8 +89,12 @@ impl Host {
         let asked = peers::JoinRequest {
             advertise: advertise.clone(),
             availability: request.availability,
-            description: wire::encode_description(&facts::as_of_now(&self.facts.description))
-                .map_err(|err| Failure::Host(err.to_string()))?,
+            // The manager's level is unknown. The first session sends the full description.
+            description: wire::encode_description(
+                &facts::as_of_now(&self.facts.description),
+                BASE_LEVEL,
+            )
+            .map_err(|err| Failure::Host(err.to_string()))?,
         };
         let last = Cell::new(String::new());
         let ask = async { Ok(ask_all(&request.managers, &token, key, &asked, &last).await) };

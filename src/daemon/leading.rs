@@ -238,6 +238,10 @@ impl Brain {
                 return refuse(&outbox, Refusal::Other(err.to_string()));
             }
         };
+        if let Some(reason) = seat.manager.session_refusal(node, feature_level) {
+            log::warn!("{reason}");
+            return refuse(&outbox, Refusal::Other(reason));
+        }
         let there = lead.sessions.get(&node).map(|session| session.from);
         if let Some(there) = there.filter(|there| lead.copies.finds(now, node, *there, from.ip())) {
             let text = copies::text(node, there, from.ip());
@@ -313,7 +317,7 @@ impl Brain {
         }
         let Some(lead) = &mut self.lead else { return };
         let Some(session) = lead.sessions.get(&node) else { return };
-        let said = match wire::encode_assignments(&assignments) {
+        let said = match wire::encode_assignments(&assignments, session.outbox.level()) {
             Ok(bytes) => session.outbox.push_long(bytes, Message::Assign),
             Err(err) => {
                 log::error!("the assignments of node {node}: {}", chain::text(&err));
@@ -334,7 +338,7 @@ impl Brain {
         }
         let Some(lead) = &mut self.lead else { return };
         let Some(session) = lead.sessions.get(&node) else { return };
-        match wire::encode_mesh(&update) {
+        match wire::encode_mesh(&update, session.outbox.level()) {
             Ok(bytes) => {
                 if !session.outbox.push_long(bytes, Message::Mesh) {
                     let number = session.number;

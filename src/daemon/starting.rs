@@ -231,7 +231,7 @@ impl Host {
         let trust = Trust::new(credentials.roots().to_vec()).map_err(failed)?;
         let endpoint = Endpoint::new(&credentials, trust, Clocks::default()).map_err(failed)?;
         let description = self.facts.description.clone();
-        wire::encode_description(&description)
+        wire::encode_description(&description, FEATURE_LEVEL)
             .map_err(|err| Fatal::new("cannot tell other nodes of this one", err))?;
         let listen = identity.listen.parse().map_err(|err| {
             Fatal::new(format!("cannot listen at {}", identity.listen), std::io::Error::other(err))

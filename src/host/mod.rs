@@ -25,6 +25,7 @@ pub mod process;
 pub mod runtime;
 pub mod seqpacket;
 pub mod start;
+pub mod stored_level;
 pub mod systemd;
 pub mod tree;
 pub mod uninstall;

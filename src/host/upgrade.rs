@@ -19,6 +19,7 @@ use super::child::{self, ChildError};
 use super::installed::{InstalledError, Running};
 use super::systemd;
 use crate::base::chain;
+use crate::model::schema::BASE_LEVEL;
 
 /// Tells the unit, which knows this path, that an upgrade is going on; gone after a power cut. Who upgrades
 /// has it locked.
@@ -32,7 +33,10 @@ const NEW: &str = ".upgrade";
 /// How long a program may take to tell its version.
 const VERSION_LIMIT: Duration = Duration::from_secs(30);
 
-/// How that begins.
+/// Makes skep print the highest feature level that it supports.
+pub const LEVEL_FLAG: &str = "--feature-level";
+
+/// The start of the output of `--version`.
 const VERSION_HEAD: &str = "skep version ";
 
 /// Why nothing was replaced, or the old program runs again.
@@ -56,6 +60,19 @@ pub enum UpgradeError {
         path: PathBuf,
         /// What it did.
         why: String,
+    },
+    /// The binary cannot read this node's data.
+    #[error(
+        "skep {version} supports only feature level {supported}, but this node has data of level \
+         {needed}: the rollback window has ended, so install a newer release"
+    )]
+    TooOld {
+        /// The binary's version.
+        version: String,
+        /// The highest level that it supports.
+        supported: u32,
+        /// The level of the data.
+        needed: u32,
     },
     /// The step that must not be interrupted would be.
     #[error("cannot hold back signals")]
@@ -98,16 +115,17 @@ pub struct Upgraded {
 /// Puts `file` in the place of `program` and starts the daemon again, where one runs.
 ///
 /// # Errors
-/// When `file` is no skep for this machine, or does not get ready.
+/// When `file` is no skep for this machine, does not support `data_level`, or does not get ready.
 pub fn upgrade(
     file: &Path,
     program: &Path,
     daemon: Option<&Running>,
+    data_level: u32,
 ) -> Result<Upgraded, UpgradeError> {
     let (fresh, old) = (beside(program, NEW), beside(program, OLD));
     // Also where no daemon runs just now: systemd may start one at any moment.
     let _mark = systemd::is_booted().then(Mark::set).transpose()?;
-    let (new, before) = match prepare(file, program, &fresh, &old) {
+    let (new, before) = match prepare(file, program, &fresh, &old, data_level) {
         Ok(versions) => versions,
         Err(error) => {
             // On a full disk it matters; why there is no upgrade matters more.
@@ -181,9 +199,14 @@ fn prepare(
     program: &Path,
     fresh: &Path,
     old: &Path,
+    needed: u32,
 ) -> Result<(String, String), UpgradeError> {
     copy(file, fresh)?;
     let versions = (version(fresh, file)?, version(program, program)?);
+    let supported = supported_level(fresh);
+    if supported < needed {
+        return Err(UpgradeError::TooOld { version: versions.0, supported, needed });
+    }
     remove(old)?;
     fs::hard_link(program, old).map_err(failed("keep", program))?;
     Ok(versions)
@@ -255,6 +278,13 @@ fn version(program: &Path, name: &Path) -> Result<String, UpgradeError> {
         .ok_or_else(|| refused("it does not tell a version of skep".to_owned()))
 }
 
+/// The highest feature level that a binary supports. Releases of level 1 reject the flag.
+fn supported_level(program: &Path) -> u32 {
+    let output = child::run(Command::new(program).arg(LEVEL_FLAG), b"", VERSION_LIMIT).ok();
+    let level = output.and_then(|it| String::from_utf8_lossy(&it.stdout).trim().parse().ok());
+    level.unwrap_or(BASE_LEVEL)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
@@ -269,7 +299,7 @@ mod tests {
     /// Another test may fork while a file is open for writing here; the kernel runs none such.
     fn tried(file: &Path, program: &Path) -> Result<Upgraded, UpgradeError> {
         loop {
-            match upgrade(file, program, None) {
+            match upgrade(file, program, None, BASE_LEVEL) {
                 Err(error) if error.to_string().contains("Text file busy") => {}
                 done => return done,
             }

@@ -1,14 +1,12 @@
 //! What the log's entries and the snapshots hold, in the envelope of [`wire`].
 //!
 //! What is not known is an error, never skipped: a node that cannot read an entry must not go on.
-//!
-//! Version 3 is written at once: no release is out that a cluster could be mixed with. From the first
-//! one on, a new version waits for the cluster's feature level ([`super::manager::RAISE_AFTER`]).
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::model::entry::Entry;
+use crate::model::entry::{Change, Entry};
+use crate::model::object::Object;
 use crate::model::wire::{self, Frame, Kind, WireError};
 use crate::model::{v1, v2};
 
@@ -51,12 +49,30 @@ pub(super) fn whole(bytes: &[u8], limit: usize) -> Result<Frame<'_>, CodecError>
     if rest.is_empty() { Ok(frame) } else { Err(CodecError::Rest(rest.len())) }
 }
 
-/// One frame.
+/// One frame for readers at feature level `level`.
 ///
 /// # Errors
 /// When the value cannot be written or is longer than `limit`.
-pub fn encode<T: Serialize>(kind: Kind, value: &T, limit: usize) -> Result<Vec<u8>, CodecError> {
-    wire::encode(kind, VERSION, value, limit).map_err(CodecError::Wire)
+pub fn encode<T: Serialize>(
+    kind: Kind,
+    value: &T,
+    level: u32,
+    limit: usize,
+) -> Result<Vec<u8>, CodecError> {
+    frame(kind, VERSION, value, level, limit)
+}
+
+/// Like [`encode`], for a kind with its own version.
+pub(super) fn frame<T: Serialize>(
+    kind: Kind,
+    version: u16,
+    value: &T,
+    level: u32,
+    limit: usize,
+) -> Result<Vec<u8>, CodecError> {
+    let mut bytes = Vec::new();
+    wire::encode_for(level, kind, version, value, limit, &mut bytes).map_err(CodecError::Wire)?;
+    Ok(bytes)
 }
 
 /// The value of a frame that must be all of `bytes`; one of an older version is turned into what it
@@ -79,12 +95,20 @@ where
     value.map_err(CodecError::Wire)
 }
 
-/// An entry as the log holds it.
+/// An entry for the log of a cluster at feature level `level`.
 ///
 /// # Errors
 /// As [`encode`].
-pub fn encode_entry(entry: &Entry) -> Result<Vec<u8>, CodecError> {
-    encode(STORE_ENTRY, entry, STORE_ENTRY_BYTES_MAX)
+pub fn encode_entry(entry: &Entry, level: u32) -> Result<Vec<u8>, CodecError> {
+    for change in &entry.changes {
+        // The payload of a resource is a frame that every manager decodes.
+        if let Change::Put(Object::Resource(resource)) = change
+            && let Ok(nested) = whole(&resource.payload, STORE_ENTRY_BYTES_MAX)
+        {
+            wire::check_level(nested.level(), level).map_err(CodecError::Wire)?;
+        }
+    }
+    encode(STORE_ENTRY, entry, level, STORE_ENTRY_BYTES_MAX)
 }
 
 /// An entry of the log.

@@ -8,9 +8,8 @@ use super::object::Meta;
 use super::service::Labels;
 use crate::base::id::ClusterId;
 
-/// The newest feature level that this release knows: which shapes of records it reads, and writes once
-/// the cluster's own level ([`Cluster::feature_level`]) has come to it.
-pub const FEATURE_LEVEL: u32 = if cfg!(feature = "next") { 2 } else { 1 };
+/// The highest feature level that this release supports ([`super::schema`]).
+pub const FEATURE_LEVEL: u32 = 2;
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

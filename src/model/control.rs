@@ -1,8 +1,8 @@
 //! The messages between the daemon and the proxy, and between an old proxy and a new one.
 //!
 //! One packet of a seqpacket socket is one message: kind (u8), version (u8), length (u32, little
-//! endian), then that many bytes of postcard. The shapes are frozen: a change is a new version of that
-//! kind, and `tests/data/wire/control-v*.txt` hold the bytes. A message that does not decode, in full and
+//! endian), then that many bytes of postcard. Released formats are frozen and [`schema`] extends
+//! them; `tests/data/wire/control-v*.txt` hold the bytes. A message that does not decode, in full and
 //! with nothing left over, ends the connection: nothing in it is believed.
 
 use std::fmt;
@@ -11,15 +11,20 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::route::{
     LISTENERS_MAX, ListenKey, Listener, OVERLAY_MAX, OverlayKey, OverlayRoute,
 };
+use crate::model::schema::{self, BASE_LEVEL};
 
 pub mod parts;
 mod v1;
 
 /// The newest version of any kind.
 pub const VERSION: u8 = 2;
+
+/// The low bits of the version identify the layout. The others hold the feature level minus one.
+const LAYOUT_BITS: u8 = 3;
 
 /// Kind, version and length.
 pub const HEAD_BYTES: usize = 6;
@@ -374,21 +379,25 @@ impl Message {
     /// # Errors
     /// When it would be longer than [`PACKET_BYTES_MAX`].
     pub fn encode(&self) -> Result<Vec<u8>, BadMessage> {
-        let packet = vec![self.kind(), self.version(), 0, 0, 0, 0];
-        let mut packet = match self {
-            Self::Hello(body) | Self::TakeOver(body) => postcard::to_extend(body, packet),
-            Self::Welcome(body) => postcard::to_extend(body, packet),
-            Self::Change(body) => postcard::to_extend(body, packet),
-            Self::Applied(body) => postcard::to_extend(body, packet),
-            Self::Refused(body) => postcard::to_extend(body, packet),
-            Self::Stats(body) => postcard::to_extend(body, packet),
-            Self::Shutdown(body) => postcard::to_extend(body, packet),
-            Self::Handed(body) => postcard::to_extend(body, packet),
-            Self::Identity(body) => postcard::to_extend(body, packet),
-            Self::Peers(body) => postcard::to_extend(body, packet),
-            Self::Query | Self::Bye | Self::TookOver | Self::PeersQuery => Ok(packet),
+        let body = match self {
+            Self::Hello(body) | Self::TakeOver(body) => schema::encode(body, BASE_LEVEL),
+            Self::Welcome(body) => schema::encode(body, BASE_LEVEL),
+            Self::Change(body) => schema::encode(body, BASE_LEVEL),
+            Self::Applied(body) => schema::encode(body, BASE_LEVEL),
+            Self::Refused(body) => schema::encode(body, BASE_LEVEL),
+            Self::Stats(body) => schema::encode(body, BASE_LEVEL),
+            Self::Shutdown(body) => schema::encode(body, BASE_LEVEL),
+            Self::Handed(body) => schema::encode(body, BASE_LEVEL),
+            Self::Identity(body) => schema::encode(body, BASE_LEVEL),
+            Self::Peers(body) => schema::encode(body, BASE_LEVEL),
+            Self::Query | Self::Bye | Self::TookOver | Self::PeersQuery => {
+                schema::encode(&(), BASE_LEVEL)
+            }
         }
         .map_err(|_bad| BadMessage::Body(self.kind()))?;
+        let high = u8::try_from((body.level - BASE_LEVEL) << LAYOUT_BITS);
+        let version = high.map_err(|_range| BadMessage::Body(self.kind()))? | self.version();
+        let mut packet = [&[self.kind(), version, 0, 0, 0, 0], &body.bytes[..]].concat();
         let total = packet.len();
         let length = u32::try_from(total - HEAD_BYTES).map_err(|_over| BadMessage::Long(total))?;
         if total > PACKET_BYTES_MAX {
@@ -413,24 +422,29 @@ impl Message {
         if usize::try_from(u32::from_le_bytes([a, b, c, d])) != Ok(body.len()) {
             return Err(BadMessage::Length);
         }
+        let level = BASE_LEVEL + u32::from(version >> LAYOUT_BITS);
+        if level > FEATURE_LEVEL {
+            return Err(BadMessage::Version(version));
+        }
+        let version = version & ((1 << LAYOUT_BITS) - 1);
         let message = match kind {
-            3 if version == 1 => Self::Change(read::<v1::Change>(kind, body)?.into()),
-            3 if version == 2 => Self::Change(read(kind, body)?),
+            3 if version == 1 => Self::Change(read::<v1::Change>(kind, level, body)?.into()),
+            3 if version == 2 => Self::Change(read(kind, level, body)?),
             1..=15 if version != 1 => return Err(BadMessage::Version(version)),
-            1 => Self::Hello(read(kind, body)?),
-            2 => Self::Welcome(read(kind, body)?),
-            4 => Self::Applied(read(kind, body)?),
-            5 => Self::Refused(read(kind, body)?),
-            6 => read(kind, body).map(|()| Self::Query)?,
-            7 => Self::Stats(read(kind, body)?),
-            8 => Self::Shutdown(read(kind, body)?),
-            9 => read(kind, body).map(|()| Self::Bye)?,
-            10 => Self::TakeOver(read(kind, body)?),
-            11 => Self::Handed(read(kind, body)?),
-            12 => read(kind, body).map(|()| Self::TookOver)?,
-            13 => Self::Identity(read(kind, body)?),
-            14 => read(kind, body).map(|()| Self::PeersQuery)?,
-            15 => Self::Peers(read(kind, body)?),
+            1 => Self::Hello(read(kind, level, body)?),
+            2 => Self::Welcome(read(kind, level, body)?),
+            4 => Self::Applied(read(kind, level, body)?),
+            5 => Self::Refused(read(kind, level, body)?),
+            6 => read(kind, level, body).map(|()| Self::Query)?,
+            7 => Self::Stats(read(kind, level, body)?),
+            8 => Self::Shutdown(read(kind, level, body)?),
+            9 => read(kind, level, body).map(|()| Self::Bye)?,
+            10 => Self::TakeOver(read(kind, level, body)?),
+            11 => Self::Handed(read(kind, level, body)?),
+            12 => read(kind, level, body).map(|()| Self::TookOver)?,
+            13 => Self::Identity(read(kind, level, body)?),
+            14 => read(kind, level, body).map(|()| Self::PeersQuery)?,
+            15 => Self::Peers(read(kind, level, body)?),
             other => return Err(BadMessage::Kind(other)),
         };
         if message.is_legal() { Ok(message) } else { Err(BadMessage::Body(kind)) }
@@ -464,11 +478,8 @@ impl Message {
 }
 
 /// The whole of `body`, nothing left over.
-fn read<T: DeserializeOwned>(kind: u8, body: &[u8]) -> Result<T, BadMessage> {
-    match postcard::take_from_bytes(body) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) | Err(_) => Err(BadMessage::Body(kind)),
-    }
+fn read<T: DeserializeOwned>(kind: u8, level: u32, body: &[u8]) -> Result<T, BadMessage> {
+    schema::decode(body, level).ok_or(BadMessage::Body(kind))
 }
 
 #[cfg(test)]

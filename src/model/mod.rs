@@ -1,7 +1,7 @@
 //! The domain as data: types whose constructors refuse what is not legal. No I/O.
 //!
 //! Everything that reaches the log or the wire is here and is encoded with postcard inside a
-//! record of (kind, version, length): a shape that has landed is frozen, a change is a new version.
+//! record of (kind, version, length): released formats are frozen, and [`schema`] extends them.
 
 pub mod cluster;
 pub mod cluster_trust;
@@ -24,6 +24,7 @@ pub mod resource;
 pub mod route;
 #[cfg(test)]
 pub(crate) mod sample;
+pub mod schema;
 pub mod service;
 pub mod spec_check;
 pub mod task;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::network::Subnet;
 use super::object::Meta;
 use super::resource::Generic;
+use super::schema::{Advisory, BASE_LEVEL};
 use super::service::Labels;
 use crate::base::id::NodeId;
 
@@ -29,6 +30,23 @@ pub struct Node {
     pub address: String,
     /// It has a vote; the address is `host:port` of its manager.
     pub manager: Option<String>,
+}
+
+impl Node {
+    /// The highest feature level that the node is known to support.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.description.feature_level.unwrap_or(BASE_LEVEL)
+    }
+
+    /// The host name with control characters escaped, or the id if there is no host name.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        match self.description.hostname.as_str() {
+            "" => self.id.to_string(),
+            hostname => hostname.escape_debug().to_string(),
+        }
+    }
 }
 
 /// What the user wants of a node.
@@ -97,6 +115,10 @@ pub struct NodeDescription {
     /// IPv4 networks that it has a way of its own to, other than this cluster's, at most
     /// [`ROUTES_MAX`]: no new network is laid over one.
     pub routes: Vec<Subnet>,
+    /// The highest feature level that its release supports. The store has `None` while the node or
+    /// the cluster is at level 1.
+    #[serde(with = "Advisory::<2>")]
+    pub feature_level: Option<u32>,
 }
 
 /// Operating system and processor in Docker's words.

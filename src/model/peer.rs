@@ -17,17 +17,21 @@ use serde::{Deserialize, Serialize};
 pub use self::exec::{AskedExec, EXEC_BYTES_MAX, EXEC_PIECES_MAX, ExecFailure, ExecWord, Window};
 pub use self::logs::{AskedLogs, LOG_TASKS_MAX, TaskLine};
 pub use self::message::{MEMBER_BYTES_MAX, Message, limit};
+use super::cluster::FEATURE_LEVEL;
 use super::join_token::RootDigest;
 use super::node::{Availability, NodeState, Role};
+use super::schema::BASE_LEVEL;
 use super::validity::Standing;
 use super::wire::Kind;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 
-/// The newest version of the protocol that this release speaks.
-pub const PROTOCOL_NEWEST: u16 = if cfg!(feature = "next") { 4 } else { 3 };
+/// The newest protocol version of this release. Each feature level adds one, so the handshake
+/// gives both nodes the highest level that they share.
+#[expect(clippy::cast_possible_truncation, reason = "a frame header has one byte for the level")]
+pub const PROTOCOL_NEWEST: u16 = PROTOCOL_OLDEST + (FEATURE_LEVEL - BASE_LEVEL) as u16;
 
-/// The oldest: that of the release before, of which there is none yet.
+/// The protocol version of feature level 1.
 pub const PROTOCOL_OLDEST: u16 = 3;
 
 /// Managers that a node is told of; more would not be useful to it.
@@ -235,6 +239,14 @@ impl Hello {
 pub struct Welcome {
     /// The version of all that follows.
     pub version: u16,
+}
+
+impl Welcome {
+    /// The highest feature level that both nodes support.
+    #[must_use]
+    pub fn level(self) -> u32 {
+        BASE_LEVEL + u32::from(self.version.min(PROTOCOL_NEWEST).saturating_sub(PROTOCOL_OLDEST))
+    }
 }
 
 /// How a node takes leave of the leader when its session ends.

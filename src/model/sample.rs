@@ -1,4 +1,4 @@
-//! One object of each kind with every field filled, for the tests of what is stored.
+//! One object of each kind with every field of level 1 filled, for the tests of what is stored.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -56,7 +56,7 @@ fn health() -> Health {
 }
 
 fn mounts() -> Vec<Mount> {
-    let mount = |target: &str, kind| Mount { target: target.to_owned(), read_only: true, kind };
+    let mount = |target: &str, kind| Mount::new(target.to_owned(), true, kind);
     let bind = MountKind::Bind {
         source: "/srv".to_owned(),
         propagation: Propagation::Rslave,
@@ -221,6 +221,7 @@ pub(crate) fn node() -> Node {
             engine_version: "0.1.0".to_owned(),
             devices: texts(&["/dev/ttyUSB0"]),
             routes: vec![Subnet { base: [192, 168, 1, 0].into(), prefix: 24 }],
+            ..NodeDescription::default()
         },
         address: "192.168.1.2".to_owned(),
         manager: Some("192.168.1.2:2377".to_owned()),

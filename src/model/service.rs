@@ -11,6 +11,7 @@ use super::name::Name;
 use super::network::HOST;
 use super::object::Meta;
 use super::payload::FileRef;
+use super::schema::Since;
 use super::task::Address;
 use crate::base::id::{ConfigId, NetworkId, SecretId, ServiceId};
 use crate::base::time::{Span, Wall};
@@ -303,12 +304,23 @@ pub struct Mount {
     pub read_only: bool,
     /// What is mounted.
     pub kind: MountKind,
+    /// The node creates the source of a bind mount as a directory if it is missing.
+    #[serde(with = "Since::<2>")]
+    pub create_source: bool,
+}
+
+impl Mount {
+    /// A mount with default options.
+    #[must_use]
+    pub const fn new(target: String, read_only: bool, kind: MountKind) -> Self {
+        Self { target, read_only, kind, create_source: false }
+    }
 }
 
 /// What is mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
-    /// A path of the node; it must exist.
+    /// A path of the node.
     Bind {
         /// Absolute path; may hold a template.
         source: String,

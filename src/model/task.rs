@@ -72,6 +72,12 @@ impl Task {
         self.desired <= TaskState::Complete
     }
 
+    /// The task is past scheduling, so its node receives it.
+    #[must_use]
+    pub fn is_assigned(&self) -> bool {
+        self.status.state >= TaskState::Assigned
+    }
+
     /// It may run and has not ended.
     #[must_use]
     pub fn is_active(&self) -> bool {

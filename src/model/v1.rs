@@ -151,8 +151,7 @@ impl From<NodeDescription> for now::NodeDescription {
                 .collect(),
             engine_labels: old.engine_labels,
             engine_version: old.engine_version,
-            devices: Vec::new(),
-            routes: Vec::new(),
+            ..Self::default()
         }
     }
 }

@@ -151,7 +151,7 @@ impl From<NodeDescription> for now::NodeDescription {
             engine_labels: old.engine_labels,
             engine_version: old.engine_version,
             devices: old.devices,
-            routes: Vec::new(),
+            ..Self::default()
         }
     }
 }

@@ -1,13 +1,16 @@
 //! The one envelope of everything that is stored or sent: kind, version, length, postcard.
 //!
-//! A shape is frozen once it has landed; a change is a new version. What is not known is an error
-//! that names kind and version, never skipped. Not here: checksums, seals and files (`host::disk`).
+//! The low byte of the version identifies the kind's layout. The high byte is the payload's feature
+//! level minus one ([`schema`]). An unknown kind, layout or level is an error, never skipped.
+//! Not here: checksums, seals and files (`host::disk`).
 //! Invariant: [`split`] never reads past the length it was given, and [`Frame::decode`] accepts
 //! only a payload that it uses up to the last byte.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::cluster::FEATURE_LEVEL;
+use super::schema::{self, BASE_LEVEL, Encoded};
 use crate::base::id::NodeId;
 
 /// Bytes before the payload: kind (2), version (2), length (4), little endian.
@@ -158,7 +161,7 @@ impl Kind {
 pub struct Frame<'a> {
     /// What it says it is.
     pub kind: Kind,
-    /// Which shape of it.
+    /// Layout and feature level.
     pub version: u16,
     /// The postcard bytes.
     pub payload: &'a [u8],
@@ -195,6 +198,17 @@ pub enum WireError {
         /// Its version.
         version: u16,
     },
+    /// The value uses a feature that its reader does not support.
+    #[error(
+        "the data needs feature level {needed}, but its reader supports only level \
+         {supported}: upgrade skep on that node"
+    )]
+    Level {
+        /// The value's level.
+        needed: u32,
+        /// The reader's level.
+        supported: u32,
+    },
     /// The payload does not have the shape that its kind and version name.
     #[error("kind {} version {version} does not have its shape", kind.0)]
     Shape {
@@ -205,7 +219,8 @@ pub enum WireError {
     },
 }
 
-/// Appends one frame to `out`; leaves `out` as it was on an error.
+/// Appends one frame for local storage to `out`; leaves `out` as it was on an error. Advisory fields
+/// do not raise its level, so they never prevent a rollback.
 pub fn encode_into<T: Serialize + ?Sized>(
     kind: Kind,
     version: u16,
@@ -213,9 +228,42 @@ pub fn encode_into<T: Serialize + ?Sized>(
     limit: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), WireError> {
-    let payload =
-        postcard::to_allocvec(value).map_err(|_postcard| WireError::Shape { kind, version })?;
-    encode_raw_into(kind, version, &payload, limit, out)
+    let payload = schema::encode(value, BASE_LEVEL);
+    let payload = payload.map_err(|_postcard| WireError::Shape { kind, version })?;
+    append(kind, version, &payload, limit, out)
+}
+
+/// Appends one frame that a reader at feature level `level` can decode; leaves `out` as it was on an
+/// error.
+pub fn encode_for<T: Serialize + ?Sized>(
+    level: u32,
+    kind: Kind,
+    version: u16,
+    value: &T,
+    limit: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), WireError> {
+    let payload = schema::encode(value, level);
+    let payload = payload.map_err(|_postcard| WireError::Shape { kind, version })?;
+    check_level(payload.level, level)?;
+    append(kind, version, &payload, limit, out)
+}
+
+/// Checks that a reader at level `supported` can decode data of level `needed`.
+pub const fn check_level(needed: u32, supported: u32) -> Result<(), WireError> {
+    if needed > supported { Err(WireError::Level { needed, supported }) } else { Ok(()) }
+}
+
+fn append(
+    kind: Kind,
+    version: u16,
+    payload: &Encoded,
+    limit: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), WireError> {
+    let high = u8::try_from(payload.level - BASE_LEVEL);
+    let high = high.map_err(|_range| WireError::Shape { kind, version })?;
+    encode_raw_into(kind, u16::from(high) << 8 | version, &payload.bytes, limit, out)
 }
 
 /// Appends one frame whose payload is bytes as they are; leaves `out` as it was on an error.
@@ -269,6 +317,12 @@ pub fn split(bytes: &[u8], limit: usize) -> Result<(Frame<'_>, &[u8]), WireError
 }
 
 impl<'a> Frame<'a> {
+    /// The feature level at which the payload was written.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        BASE_LEVEL + u32::from(self.version >> 8)
+    }
+
     /// The payload as it is, if the frame is of this kind and version.
     pub fn raw(&self, kind: Kind, version: u16) -> Result<&'a [u8], WireError> {
         if (self.kind, self.version) != (kind, version) {
@@ -279,10 +333,9 @@ impl<'a> Frame<'a> {
 
     /// The payload as a value, if the frame is of this kind and version and nothing is left over.
     pub fn decode<T: DeserializeOwned>(&self, kind: Kind, version: u16) -> Result<T, WireError> {
-        match postcard::take_from_bytes(self.raw(kind, version)?) {
-            Ok((value, [])) => Ok(value),
-            Ok(_) | Err(_) => Err(WireError::Shape { kind, version }),
-        }
+        let payload = Self { version: self.version & 0xff, ..*self }.raw(kind, version)?;
+        check_level(self.level(), FEATURE_LEVEL)?;
+        schema::decode(payload, self.level()).ok_or(WireError::Shape { kind, version })
     }
 }
 
@@ -457,6 +510,14 @@ mod tests {
         assert_eq!(other.to_string(), "kind 65 version 1 is not known here");
         assert!(matches!(frame.decode::<()>(Kind::NODE, 1), Err(WireError::Shape { .. })));
         assert!(matches!(frame.decode::<u128>(Kind::TASK, 1), Err(WireError::Unknown { .. })));
+    }
+
+    #[test]
+    fn a_frame_of_a_later_level_is_rejected() {
+        let version = u16::try_from(FEATURE_LEVEL << 8 | 1).unwrap();
+        let frame = Frame { kind: Kind::NODE, version, payload: &[7] };
+        let error = WireError::Level { needed: FEATURE_LEVEL + 1, supported: FEATURE_LEVEL };
+        assert_eq!(frame.decode::<u8>(Kind::NODE, 1), Err(error));
     }
 
     #[test]

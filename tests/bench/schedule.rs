@@ -56,6 +56,7 @@ impl Lab {
                     hostname: format!("node{id}"),
                     nano_cpus: 4_000_000_000,
                     memory_bytes: 8 << 30,
+                    feature_level: Some(skep::model::cluster::FEATURE_LEVEL),
                     ..NodeDescription::default()
                 },
                 address: "10.0.0.1".to_owned(),

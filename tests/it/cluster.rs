@@ -21,7 +21,6 @@ mod moved;
 mod names;
 mod quorum;
 mod recovery;
-mod releases;
 mod shutdown;
 mod still;
 mod unread;

@@ -171,6 +171,9 @@ pub(super) fn mount(mount: &Mount) -> json::Mount {
             out.tmpfs_options = Some(options).filter(|o| *o != json::TmpfsOptions::default());
         }
     }
+    if mount.create_source {
+        out.bind_options.get_or_insert_default().create_mountpoint = true;
+    }
     out
 }
 

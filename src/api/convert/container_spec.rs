@@ -124,11 +124,7 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
     let bind = mount.bind_options.unwrap_or_default();
     let volume = mount.volume_options.unwrap_or_default();
     let tmpfs = mount.tmpfs_options.unwrap_or_default();
-    if bind.create_mountpoint {
-        return Err(ApiError::unimplemented(
-            "bind-create-src: make the folder on each node that may run the service",
-        ));
-    }
+    let create_source = bind.create_mountpoint;
     if !tmpfs.options.is_empty() {
         return Err(ApiError::unimplemented("options of tmpfs mounts"));
     }
@@ -166,7 +162,10 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
         }
         other => return Err(invalid(format!("invalid MountType: \"{other}\""))),
     };
-    Ok(Mount { target: mount.target, read_only: mount.read_only, kind })
+    if create_source && matches!(kind, MountKind::Volume { .. } | MountKind::Tmpfs { .. }) {
+        return Err(invalid("BindOptions.CreateMountpoint needs a mount of type \"bind\""));
+    }
+    Ok(Mount { create_source, ..Mount::new(mount.target, mount.read_only, kind) })
 }
 
 /// What `bind-recursive` says, by Docker's rules of what goes together.
@@ -298,12 +297,14 @@ mod tests {
         let plain = json::Mount { r#type: "bind".to_owned(), ..json::Mount::default() };
         assert!(mount(plain.clone()).is_ok());
         let create = json::BindOptions { create_mountpoint: true, ..json::BindOptions::default() };
+        let create = json::Mount { bind_options: Some(create), ..plain.clone() };
+        assert_eq!(crate::api::convert::container::mount(&mount(create.clone()).unwrap()), create);
         let options = json::TmpfsOptions {
             options: vec![vec!["exec".to_owned()]],
             ..json::TmpfsOptions::default()
         };
         for (asked, name) in [
-            (json::Mount { bind_options: Some(create), ..plain.clone() }, "bind-create-src"),
+            (json::Mount { r#type: "volume".to_owned(), ..create }, "CreateMountpoint"),
             (json::Mount { tmpfs_options: Some(options), ..plain }, "options of tmpfs mounts"),
         ] {
             let refused = mount(asked).unwrap_err().to_string();

@@ -195,6 +195,7 @@ pub fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
     Swarm {
         id: cluster.id.to_string(),
         version: Version { index: cluster.meta.version },
+        feature_level: cluster.feature_level,
         created_at: cluster.meta.created.to_string(),
         updated_at: cluster.meta.updated.to_string(),
         spec: SwarmSpec {

@@ -38,6 +38,7 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::SwarmUpdate => swarm::update(engine, call),
         Route::SwarmLeave => swarm::leave(engine, call),
         Route::SwarmUnlock => swarm::unlock(engine, call),
+        Route::SwarmFinalizeUpgrade => swarm::finalize_upgrade(engine),
         Route::SwarmUnlockKey => swarm::unlock_key(engine),
         Route::Shutdown => system::shutdown(engine),
         Route::Nodes => node::list(engine, call),

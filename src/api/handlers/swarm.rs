@@ -10,7 +10,7 @@ use crate::daemon::handle::{
     Command, CommandError, Failure, InitRequest, JoinRequest, LockChange, SwarmState, Tokens,
     TrustChange,
 };
-use crate::model::cluster::{ClusterSpec, Founding};
+use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL, Founding};
 use crate::model::dispatcher::{Dispatcher, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::engine::swarm as json;
 use crate::model::network::{BadSubnet, Subnet};
@@ -122,6 +122,12 @@ fn change_trust(engine: &dyn Engine, change: &TrustChange) -> Result<(), ApiErro
             done => return Ok(done?),
         }
     }
+}
+
+/// `POST /swarm/finalize-upgrade`: raises the cluster to this release's feature level.
+pub(super) fn finalize_upgrade(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    engine.command(Command::FinalizeUpgrade(FEATURE_LEVEL))?;
+    Ok(Reply::empty(200))
 }
 
 /// `GET /swarm/unlockkey`.

@@ -13,14 +13,17 @@ pub struct Check {
 
 /// Replace this machine's skep by another; containers and connections go on
 #[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "upgrade", note = "FILE")]
+#[argh(subcommand, name = "upgrade", note = "[FILE]")]
 pub struct Upgrade {
     /// directory of the daemon's persistent state (default "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
+    /// end the rollback window and enable the new release's features (on a manager, without FILE)
+    #[argh(switch)]
+    pub finalize: bool,
     /// the new program
     #[argh(positional)]
-    pub file: String,
+    pub file: Option<String>,
 }
 
 /// Leave the swarm and remove skep and all its data from this machine

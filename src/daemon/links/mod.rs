@@ -44,6 +44,7 @@ use crate::model::node::{NodeDescription, Role};
 use crate::model::peer::{
     AskedLogs, Certified, Join, Joined, ManagerAddress, Parting, Refusal, Renewed, Told,
 };
+use crate::model::schema::BASE_LEVEL;
 
 /// Words to the thread that wait; the brain's commands in flight are fewer. What does not fit is
 /// dropped: forwards are repeated, probes too.
@@ -295,7 +296,8 @@ impl Links {
         // First, so that who is to call them finds where they are.
         self.change(|book| (book.managers, book.is_manager) = (managers, talk));
         for node in new {
-            let (outbox, drain) = Outbox::new();
+            // The queue outlives connections. Raft entries are already at the cluster's level.
+            let (outbox, drain) = Outbox::new(BASE_LEVEL);
             if self.order(Order::Peer { node, drain }) {
                 self.outboxes.insert(node, outbox);
             }

@@ -37,10 +37,10 @@ const SHORT_MAX: u32 = 5;
 const HOPS_MAX: usize = 4;
 
 /// What the node says of itself in a session that begins; one that is too long the leader refuses, in words.
-fn description(shared: &Shared) -> Vec<u8> {
+fn description(shared: &Shared, level: u32) -> Vec<u8> {
     let description = facts::as_of_now(&shared.description);
     shared.book().told = Some(Arc::new(description.clone()));
-    wire::encode_description(&description).unwrap_or_default()
+    wire::encode_description(&description, level).unwrap_or_default()
 }
 
 /// Finds the leader and stays in touch with it, until the thread ends.
@@ -60,8 +60,9 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
             wait = RETRY_REFUSED;
         } else if let Ok((leader, connection)) = found {
             let number = shared.number();
-            let (outbox, drain) = Outbox::new();
-            let (description, advertise) = (description(&shared), book.advertise.clone());
+            let (outbox, drain) = Outbox::new(connection.level());
+            let (description, advertise) =
+                (description(&shared, outbox.level()), book.advertise.clone());
             let present = Present { description, advertise };
             if outbox.push(&Message::Present(present)) {
                 shared.tell(Heard::Opened { number, leader, outbox }).await;

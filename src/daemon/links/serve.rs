@@ -154,7 +154,7 @@ async fn raft(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<(), C
     shared.book().callers.insert(from, accepted.address.ip());
     let welcomed = accepted.welcome().await?;
     // Nothing is ever said here; the outbox keeps the call open.
-    let (outbox, drain) = Outbox::new();
+    let (outbox, drain) = Outbox::new(welcomed.connection.level());
     let carried = welcomed.connection.carry(&drain, |message| {
         if let Message::Raft(bytes) = message
             && !shared.try_tell(Heard::Peer { from, bytes })
@@ -185,7 +185,7 @@ async fn session(
         _other => return Ok(()),
     };
     let number = shared.number();
-    let (outbox, drain) = Outbox::new();
+    let (outbox, drain) = Outbox::new(welcomed.connection.level());
     // It is held by the brain alone, which so ends the session.
     shared
         .tell(Heard::Began { node, number, role, certified, description, advertise, from, outbox })

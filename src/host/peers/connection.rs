@@ -19,6 +19,7 @@ use crate::base::time::Wall;
 use crate::host::alarm::Alarm;
 use crate::host::pki::Trust;
 use crate::model::peer::{Call, End, Message, Refusal, limit};
+use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::{self, HEADER_BYTES, Kind, WireError};
 
 /// TLS over a socket of the loop.
@@ -77,6 +78,7 @@ pub struct Connection {
 pub struct Sender {
     half: WriteHalf<Stream>,
     queued: Vec<u8>,
+    level: u32,
 }
 
 /// Hears messages.
@@ -165,7 +167,7 @@ impl Connection {
         let (read, write) = smol::io::split(stream);
         let expects = Expects::Greeting(other);
         Self {
-            sender: Sender { half: write, queued: Vec::new() },
+            sender: Sender { half: write, queued: Vec::new(), level: BASE_LEVEL },
             receiver: Receiver {
                 half: read,
                 buffer: Vec::new(),
@@ -193,8 +195,15 @@ impl Connection {
         }
     }
 
-    /// The greeting is over.
-    pub(super) fn begin(&mut self, call: Call) {
+    /// The highest feature level that both ends support.
+    #[must_use]
+    pub const fn level(&self) -> u32 {
+        self.sender.level
+    }
+
+    /// Completes the handshake, which negotiated `level`.
+    pub(super) fn begin(&mut self, call: Call, level: u32) {
+        self.sender.level = level;
         let (Expects::Greeting(from) | Expects::Call(_, from)) = self.receiver.expects;
         self.receiver.expects = Expects::Call(call, from);
     }
@@ -239,7 +248,7 @@ impl Sender {
     /// # Errors
     /// When it is too long; then it is not sent.
     pub fn queue(&mut self, message: &Message) -> Result<(), WireError> {
-        message.encode_into(&mut self.queued)
+        message.encode_into(self.level, &mut self.queued)
     }
 
     /// Puts a frame of an outbox behind those that are to be sent.

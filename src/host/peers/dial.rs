@@ -248,8 +248,8 @@ pub(super) async fn greet(
 ) -> Result<Connection, DialError> {
     let hello = Message::Hello(Hello::new(call));
     match connection.ask(&hello, HANDSHAKE_MAX).await {
-        Ok(Message::Welcome(_)) => {
-            connection.begin(call);
+        Ok(Message::Welcome(welcome)) => {
+            connection.begin(call, welcome.level());
             Ok(connection)
         }
         Ok(other) => {

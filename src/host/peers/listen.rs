@@ -247,7 +247,7 @@ impl Accepted {
     /// When the connection has broken.
     pub async fn welcome(mut self) -> Result<Welcomed, ConnectionError> {
         self.connection.sender.send(&Message::Welcome(self.welcome)).await?;
-        self.connection.begin(self.call);
+        self.connection.begin(self.call, self.welcome.level());
         Ok(Welcomed { connection: self.connection, seat: self.seat })
     }
 

@@ -18,6 +18,7 @@ pub const OUTBOX_BYTES_MAX: usize = 8 << 20;
 #[derive(Clone, Debug)]
 pub struct Outbox {
     queue: async_channel::Sender<Vec<u8>>,
+    level: u32,
     bytes: Arc<AtomicUsize>,
 }
 
@@ -29,12 +30,18 @@ pub struct Drain {
 }
 
 impl Outbox {
-    /// Both ends.
+    /// Both ends of a queue for a peer at feature level `level`.
     #[must_use]
-    pub fn new() -> (Self, Drain) {
+    pub fn new(level: u32) -> (Self, Drain) {
         let (sender, receiver) = async_channel::bounded(OUTBOX_FRAMES_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
-        (Self { queue: sender, bytes: Arc::clone(&bytes) }, Drain { queue: receiver, bytes })
+        (Self { queue: sender, level, bytes: Arc::clone(&bytes) }, Drain { queue: receiver, bytes })
+    }
+
+    /// The feature level at which to encode for the peer.
+    #[must_use]
+    pub const fn level(&self) -> u32 {
+        self.level
     }
 
     /// Queues a message. False when it was dropped: the queue is full, its drain is gone, or the
@@ -68,7 +75,7 @@ impl Outbox {
 
     fn add(&self, message: &Message, spare: usize) -> bool {
         let mut frame = Vec::new();
-        if let Err(err) = message.encode_into(&mut frame) {
+        if let Err(err) = message.encode_into(self.level, &mut frame) {
             log::error!("a message to another node is dropped: {err}");
             return false;
         }

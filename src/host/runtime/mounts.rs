@@ -2,6 +2,7 @@
 //! bundle's mounts.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -142,6 +143,14 @@ fn user_mount(
     fills: &mut Vec<Fill>,
     can_rro: bool,
 ) -> Result<BindMount, RuntimeError> {
+    if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind
+        && mount.create_source
+        && source.starts_with('/')
+        && !Path::new(source).exists()
+    {
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(source);
+        created.doing("create the bind source", source)?;
+    }
     match &mount.kind {
         MountKind::Bind { source, propagation, non_recursive } => {
             let access = access(mount.read_only, *non_recursive, can_rro);

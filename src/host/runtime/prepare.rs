@@ -393,6 +393,7 @@ mod tests {
         let root = std::env::temp_dir().join(format!("skep-volume-names-{}", std::process::id()));
         let volumes = Volumes::open(root.clone()).unwrap();
         let mount = |name: &str, target: &str| Mount {
+            create_source: false,
             target: target.to_owned(),
             read_only: false,
             kind: MountKind::Volume {

@@ -1,6 +1,6 @@
 //! What becomes of a cluster whose majority is lost for good, and of the epoch that it then has.
 
-use crate::base::id::{ClusterId, Id, NodeId, RequestId};
+use crate::base::id::{ClusterId, Id, NodeId, RequestId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::manager::Manager;
 use crate::logic::manager::io::{Command, CommandError, Config, Input, Output, Reply, Report};
@@ -38,8 +38,10 @@ pub(super) struct Lab {
     sent: Vec<(NodeId, Message)>,
     /// Workers that were told what to run.
     assigned: Vec<NodeId>,
+    /// Tasks that were sent to workers.
+    pub(super) dispatched: Vec<TaskId>,
     /// What was made, where something was.
-    replies: Vec<(RequestId, Result<Option<Id>, CommandError>)>,
+    pub(super) replies: Vec<(RequestId, Result<Option<Id>, CommandError>)>,
     /// The disk takes nothing.
     full: bool,
 }
@@ -48,7 +50,17 @@ impl Lab {
     fn of(manager: Manager) -> Self {
         let (log, hard_state) = (Vec::new(), HardState::default());
         let (sent, assigned, replies) = (Vec::new(), Vec::new(), Vec::new());
-        Self { manager, now: Time(0), log, hard_state, sent, assigned, replies, full: false }
+        Self {
+            manager,
+            now: Time(0),
+            log,
+            hard_state,
+            sent,
+            assigned,
+            dispatched: Vec::new(),
+            replies,
+            full: false,
+        }
     }
 
     /// A cluster of one with two more managers; 8 has its vote, 9 is about to get one.
@@ -94,7 +106,10 @@ impl Lab {
                     self.step(Input::Persisted { ticket });
                 }
                 Output::Send { to, message } => self.sent.push((to, message)),
-                Output::Assign { node, .. } => self.assigned.push(node),
+                Output::Assign { node, assignments } => {
+                    self.assigned.push(node);
+                    self.dispatched.extend(assignments.tasks.iter().map(|task| task.id));
+                }
                 Output::Reply { request, reply } => {
                     let made =
                         |reply| if let Reply::Created { id } = reply { Some(id) } else { None };
@@ -249,7 +264,7 @@ fn an_epoch_that_is_in_the_log_and_not_known_to_be_committed_is_not_used_again()
         preconditions: Vec::new(),
         changes: vec![Change::Put(Object::Cluster(Box::new(cluster)))],
     };
-    let payload = Payload::Command(codec::encode_entry(&entry).unwrap().into());
+    let payload = Payload::Command(codec::encode_entry(&entry, 1).unwrap().into());
     lab.log.push(Entry { index: last.index + 1, term: last.term, payload });
     let commit = last.index;
     lab.restart(HardState { commit, ..lab.hard_state });

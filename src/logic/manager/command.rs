@@ -93,6 +93,7 @@ impl Manager {
             Command::CreateNetwork(wanted) => self.create_network(now, request, *wanted),
             Command::RemoveNetwork { id } => self.remove_network(now, request, id),
             Command::Transfer { to } => self.transfer(now, to, out),
+            Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
             Command::Read => Ok(None),
         };
         match asked {

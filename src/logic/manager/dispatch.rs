@@ -14,6 +14,8 @@ use super::io::{Assignments, Fence, Output};
 use super::report::Reports;
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::logic::store::{Effect, Store};
+use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::schema;
 use crate::model::task::TaskState;
 
 /// What a worker knows.
@@ -23,6 +25,8 @@ struct Session {
     fresh: bool,
     /// Nothing is told before this entry is committed.
     after: u64,
+    /// The highest feature level that the worker supports.
+    level: u32,
     known: BTreeMap<TaskId, TaskState>,
     changed: BTreeSet<TaskId>,
 }
@@ -40,8 +44,8 @@ pub(super) struct Dispatch {
 
 impl Dispatch {
     /// A worker began a session: it is told everything, once this entry is committed.
-    pub(super) fn join(&mut self, node: NodeId, after: u64) {
-        self.sessions.insert(node, Session { fresh: true, after, ..Session::default() });
+    pub(super) fn join(&mut self, node: NodeId, after: u64, level: u32) {
+        self.sessions.insert(node, Session { fresh: true, after, level, ..Session::default() });
         self.has_news = true;
     }
 
@@ -71,7 +75,7 @@ impl Dispatch {
                 let Some(session) = task.node.and_then(|node| self.sessions.get_mut(&node)) else {
                     return;
                 };
-                if task.status.state < TaskState::Assigned {
+                if !task.is_assigned() {
                     return;
                 }
                 if session.known.get(&id) != Some(&task.desired) {
@@ -122,7 +126,7 @@ impl Dispatch {
             let (mut tasks, mut removed) = (Vec::new(), Vec::new());
             if complete {
                 let placed = store.tasks_of_node(*node);
-                let placed = placed.filter(|task| task.status.state >= TaskState::Assigned);
+                let placed = placed.filter(|task| task.is_assigned());
                 tasks.extend(placed.map(|task| reports.newest(task)));
             } else {
                 for id in changed {
@@ -132,6 +136,13 @@ impl Dispatch {
                         None => removed.push(id),
                     }
                 }
+            }
+            if session.level < FEATURE_LEVEL {
+                // History that an older worker cannot decode must not block its other tasks.
+                tasks.retain(|task| {
+                    !task.status.state.is_terminal()
+                        || schema::required_level(task) <= session.level
+                });
             }
             for id in &removed {
                 session.known.remove(id);

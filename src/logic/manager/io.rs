@@ -21,6 +21,7 @@ use crate::model::dispatcher::Dispatcher;
 use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::payload;
+use crate::model::schema::Since;
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
@@ -378,6 +379,8 @@ pub enum Command {
         /// Which.
         id: NetworkId,
     },
+    /// Raises the cluster to this feature level, which ends the rollback window.
+    FinalizeUpgrade(#[serde(serialize_with = "Since::<2>::variant")] u32),
 }
 
 /// A secret or config to be made.

@@ -1,16 +1,21 @@
 //! Clusters of two releases: when the feature level is raised, and what becomes of who does not know it.
 
 use super::begin_tests::{Lab, ME, config};
-use super::io::{Command, Config, Input, Output};
+use super::io::{Command, Config, Input, Output, Report};
 use super::{Manager, RAISE_AFTER, RecoverError, TooOld};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::codec;
+use crate::logic::fixture;
 use crate::logic::raft::io::{Body, Message, Payload, Recovered};
 use crate::model::entry::Change;
 use crate::model::node::{NodeDescription, NodeSpec, Role};
 use crate::model::object::Object;
+use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition};
+use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::wire::HardState;
+
+const WORKER: NodeId = NodeId::new(10);
 
 const SECOND: Span = Span::from_secs(1);
 
@@ -26,7 +31,12 @@ impl Lab {
 
     /// A node has a session again, with a release that knows this level.
     fn runs(&mut self, id: u128, feature_level: u32) {
-        let (node, description) = (NodeId::new(id), NodeDescription::default());
+        let node = NodeId::new(id);
+        let description = NodeDescription {
+            hostname: format!("pi{id}"),
+            feature_level: Some(feature_level).filter(|level| *level > 1),
+            ..NodeDescription::default()
+        };
         self.step(Input::WorkerLeft { node });
         self.step(Input::WorkerJoined { node, description, feature_level });
     }
@@ -53,6 +63,30 @@ impl Lab {
             Change::Put(_) | Change::Remove(_) => None,
         });
         levels.collect()
+    }
+
+    /// Runs a command to completion.
+    fn execute(&mut self, command: Command) -> Result<(), String> {
+        self.pass(SECOND);
+        let request = RequestId::new(u128::from(self.now.0));
+        self.step(Input::Command { request, command });
+        self.pass(SECOND);
+        let (_, reply) = self.replies.iter().find(|(id, _)| *id == request).unwrap();
+        reply.clone().map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Adds the worker pi10 with a release that supports this level.
+    fn add_worker(&mut self, feature_level: u32) {
+        let (description, address, role) = (Box::default(), "10.0.0.10".to_owned(), Role::Worker);
+        self.execute(Command::AddNode { id: WORKER, description, role, address, manager: None })
+            .unwrap();
+        self.runs(10, feature_level);
+    }
+
+    fn only_task(&self) -> Task {
+        let tasks: Vec<_> = self.manager.store().tasks().collect();
+        assert_eq!(tasks.len(), 1);
+        tasks[0].as_ref().clone()
     }
 
     fn raised() -> Self {
@@ -118,8 +152,8 @@ fn a_manager_that_does_not_know_the_level_stops_and_says_what_helps() {
                 _ => None,
             })
             .collect();
-        let text = "the swarm is at feature level 2, and this skep knows none above 1: install the \
-                    newer skep that its managers run";
+        let text = "the swarm is at feature level 2, but this skep supports only level 1: install \
+                    the release that the managers run";
         assert_eq!(reasons, [text][..2 - known as usize]);
 
         // The same where it was replaced by an older one and starts with its log.
@@ -172,4 +206,115 @@ fn a_node_whose_release_is_too_old_becomes_no_manager_before_it_is_upgraded() {
     lab.runs(10, 2);
     lab.pass(SECOND);
     assert!(lab.manager.raft.members().contains(node));
+}
+
+/// Creates a service for the worker with a setting of level 2.
+fn create_level_2_service(mode: Mode) -> Command {
+    let mut spec = fixture::spec("web", "nginx", 1);
+    let (source, propagation) = ("/srv".to_owned(), Propagation::Rprivate);
+    let bind = MountKind::Bind { source, propagation, non_recursive: false };
+    let mount = Mount { create_source: true, ..Mount::new("/data".to_owned(), false, bind) };
+    spec.task.container.mounts.push(mount);
+    spec.task.placement.constraints.push("node.role==worker".to_owned());
+    spec.task.restart.condition = RestartCondition::None;
+    spec.mode = mode;
+    Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
+}
+
+#[test]
+fn a_connected_old_worker_keeps_the_rollback_window_open() {
+    let mut lab = Lab::upgraded();
+    lab.runs(8, 2);
+    lab.runs(9, 2);
+    lab.add_worker(1);
+    lab.pass(RAISE_AFTER + SECOND);
+    assert_eq!(lab.levels(), [1]);
+    lab.step(Input::WorkerLeft { node: WORKER });
+    lab.pass(RAISE_AFTER + SECOND);
+    assert_eq!(lab.levels(), [1, 2]);
+}
+
+#[test]
+fn a_new_setting_is_refused_with_a_remedy_until_the_upgrade_is_finalized() {
+    let mut lab = Lab::upgraded();
+    let create = || create_level_2_service(Mode::Global);
+    let cause = "this change uses a setting of feature level 2, but the swarm is at level 1";
+    lab.runs(8, 1);
+    lab.runs(9, 2);
+    lab.add_worker(1);
+    lab.step(Input::WorkerLeft { node: NodeId::new(9) });
+    let remedy = "upgrade skep on manager pi8, reconnect or demote manager pi9";
+    let finalize = "run 'skep upgrade --finalize'";
+    assert_eq!(lab.execute(create()), Err(format!("{cause}: {remedy}, then {finalize}")));
+    assert_eq!(
+        lab.execute(Command::FinalizeUpgrade(2)),
+        Err(format!("cannot raise the swarm to feature level 2: {remedy}"))
+    );
+    lab.runs(8, 2);
+    lab.runs(9, 2);
+    assert_eq!(lab.execute(create()), Err(format!("{cause}: {finalize}")));
+    assert!(lab.execute(Command::FinalizeUpgrade(3)).is_err());
+    for _ in 0..2 {
+        assert_eq!(lab.execute(Command::FinalizeUpgrade(2)), Ok(()));
+    }
+    assert_eq!(lab.levels(), [1, 2]);
+    assert_eq!(lab.execute(create()), Ok(()));
+}
+
+#[test]
+fn advisory_fields_enter_the_store_only_after_the_level_rises() {
+    let mut lab = Lab::upgraded();
+    let stored = |lab: &Lab, id| lab.manager.store().node(NodeId::new(id)).unwrap().feature_level();
+    lab.runs(8, 2);
+    lab.runs(9, 2);
+    let description = Box::new(NodeDescription { feature_level: Some(2), ..Default::default() });
+    let (role, address) = (Role::Worker, "10.0.0.10".to_owned());
+    lab.execute(Command::AddNode { id: WORKER, description, role, address, manager: None })
+        .unwrap();
+    assert_eq!([stored(&lab, 8), stored(&lab, 10)], [1, 1], "as the followers have it");
+    let entries = lab.log.len();
+    lab.pass(SECOND);
+    assert_eq!(lab.log.len(), entries, "the leader does not rewrite the descriptions");
+    lab.execute(Command::FinalizeUpgrade(2)).unwrap();
+    assert_eq!(stored(&lab, 8), 2);
+}
+
+#[test]
+fn a_task_with_a_new_setting_waits_until_its_worker_is_upgraded() {
+    for mode in [Mode::Replicated { replicas: 1 }, Mode::Global] {
+        let mut lab = Lab::raised();
+        lab.add_worker(1);
+        lab.execute(create_level_2_service(mode)).unwrap();
+        let Task { id, status, .. } = lab.only_task();
+        assert!(status.err.contains("upgrade skep on pi10 to run this service"), "{status:?}");
+        assert_eq!(lab.dispatched, []);
+        assert_eq!(lab.manager.session_refusal(WORKER, 1), None);
+        lab.runs(10, 2);
+        lab.pass(SECOND);
+        assert_eq!(lab.dispatched, [id]);
+    }
+}
+
+#[test]
+fn a_rolled_back_worker_is_refused_only_while_it_has_an_unfinished_newer_task() {
+    let mut lab = Lab::raised();
+    lab.add_worker(2);
+    lab.execute(create_level_2_service(Mode::Replicated { replicas: 1 })).unwrap();
+    assert_eq!(lab.manager.session_refusal(WORKER, 2), None);
+    assert_eq!(
+        lab.manager.session_refusal(WORKER, 1).unwrap(),
+        "node pi10 supports only feature level 1, but has a task of service web that needs level \
+         2: upgrade skep on that node again"
+    );
+    let Task { id, status, .. } = lab.only_task();
+    let statuses = vec![(id, TaskStatus { state: TaskState::Complete, ..status })];
+    lab.step(Input::Report { node: WORKER, report: Report { statuses, ..Report::default() } });
+    lab.pass(SECOND);
+    assert_eq!(lab.manager.session_refusal(WORKER, 1), None);
+    for (level, expected) in [(1, vec![]), (2, vec![id])] {
+        lab.dispatched.clear();
+        lab.runs(10, level);
+        lab.pass(SECOND);
+        assert_eq!(lab.dispatched, expected);
+    }
 }

@@ -46,6 +46,8 @@ mod tend;
 #[cfg(test)]
 mod tests;
 pub mod wire;
+#[cfg(test)]
+mod wire_tests;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -157,6 +159,8 @@ struct Lead {
     returning: BTreeSet<NodeId>,
     /// What nodes said of themselves, until it is committed.
     descriptions: BTreeMap<NodeId, NodeDescription>,
+    /// Descriptions with fields that the log can store only after the feature level rises.
+    deferred_descriptions: BTreeMap<NodeId, NodeDescription>,
     /// The newest feature level that each node in a session knows.
     levels: BTreeMap<NodeId, u32>,
     /// When the cluster's is raised.
@@ -250,6 +254,7 @@ impl Manager {
                 self.lead.dispatch.leave(node);
                 self.lead.mesh.leave(node);
                 self.lead.levels.remove(&node);
+                self.lead.deferred_descriptions.remove(&node);
             }
             Input::Heard { node } => {
                 if self.leads != Leads::No {

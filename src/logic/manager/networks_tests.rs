@@ -183,7 +183,7 @@ fn a_node_is_told_of_the_networks_of_its_tasks_alone() {
     task.addresses = vec![Address { network: NetworkId::new(2), address: [10, 0, 0, 2].into() }];
     let objects = vec![network(1), network(2), network(3), Object::Task(Box::new(task))];
     let (mut dispatch, mut out) = (Dispatch::default(), Vec::new());
-    dispatch.join(NodeId::new(1), 0);
+    dispatch.join(NodeId::new(1), 0, 1);
     dispatch.flush(&fixture::store(objects), &Reports::default(), 1, &mut out);
     let [Output::Assign { assignments, .. }] = out.as_slice() else { panic!("{out:?}") };
     let told: Vec<&str> = assignments.networks.iter().map(|it| it.name.as_str()).collect();

@@ -13,6 +13,7 @@ use crate::model::entry::{Change, Precondition};
 use crate::model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::resource::Resource;
+use crate::model::schema;
 
 impl Manager {
     /// A node joined, or tells another address.
@@ -63,8 +64,10 @@ impl Manager {
         }
         if old.spec.role == Role::Worker && spec.role == Role::Manager && self.is_too_old(id) {
             return Err(CommandError::Precondition(format!(
-                "the skep of node {id} is older than what the managers have agreed on: install the \
-                 newer one there first (skep upgrade)"
+                "node {} does not support the swarm's feature level {}: upgrade skep on it before \
+                 promoting it",
+                old.display_name(),
+                self.log_level()
             )));
         }
         let mut node = old.as_ref().clone();
@@ -136,7 +139,7 @@ impl Manager {
             return;
         }
         self.lead.heard.insert(id, now.mono);
-        self.lead.dispatch.join(id, self.lead.planned.index());
+        self.lead.dispatch.join(id, self.lead.planned.index(), feature_level);
         self.lead.mesh.join(id);
         self.lead.descriptions.insert(id, description);
         if self.lead.levels.insert(id, feature_level) != Some(feature_level) {
@@ -154,9 +157,16 @@ impl Manager {
     /// Logs what nodes said of themselves where that is news; kept until it is committed.
     pub(super) fn describe(&mut self, now: Now) {
         let mut changes = Vec::new();
-        let (Lead { descriptions, planned, .. }, committed) = (&mut self.lead, &self.committed);
-        descriptions.retain(|id, description| {
+        let (level, committed) = (self.log_level(), &self.committed);
+        let Lead { descriptions, deferred_descriptions, planned, .. } = &mut self.lead;
+        descriptions.retain(|id, reported| {
+            deferred_descriptions.remove(id);
             let Some(node) = planned.node(*id) else { return false };
+            let downgraded = schema::downgraded(reported, level);
+            if downgraded.is_some() {
+                deferred_descriptions.insert(*id, reported.clone());
+            }
+            let description = downgraded.as_ref().unwrap_or(reported);
             if node.description != *description {
                 let mut node = node.as_ref().clone();
                 node.description = description.clone();

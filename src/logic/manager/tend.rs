@@ -61,8 +61,8 @@ impl Manager {
             self.lead.down.insert(node, now.mono + ORPHAN_AGAIN);
             self.lead.dirty.extend(services);
         }
-        self.describe(now);
         self.raise_level(now);
+        self.describe(now);
         for (node, told) in std::mem::take(&mut self.lead.unadopted) {
             self.adopt(now, node, told);
         }

@@ -2,19 +2,21 @@
 //!
 //! Who sends what is known by its certificate and checked by the daemon; here only shapes and sizes
 //! are. A command's spec is checked again when it is read, as if its user had sent it here.
+//!
+//! Every encoder takes the receiver's feature level, and fails if the message needs a higher one.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::io::{Assignments, Command, CommandError, Reply, Report};
 use crate::base::id::{Id, RequestId};
-use crate::logic::codec::{CodecError, whole};
+use crate::logic::codec::{CodecError, frame, whole};
 use crate::logic::mesh;
 use crate::logic::raft::io::PROPOSAL_BYTES_MAX;
 use crate::logic::store::OWN_REQUEST;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::NodeDescription;
-use crate::model::wire::{self, Kind, WireError};
+use crate::model::wire::{Kind, WireError};
 
 /// The version that this release speaks.
 const VERSION: u16 = 2;
@@ -79,8 +81,13 @@ impl Answer {
     }
 }
 
-fn encode<T: Serialize>(kind: Kind, value: &T, limit: usize) -> Result<Vec<u8>, CodecError> {
-    wire::encode(kind, VERSION, value, limit).map_err(CodecError::Wire)
+fn encode<T: Serialize>(
+    kind: Kind,
+    value: &T,
+    level: u32,
+    limit: usize,
+) -> Result<Vec<u8>, CodecError> {
+    frame(kind, VERSION, value, level, limit)
 }
 
 fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result<T, CodecError> {
@@ -91,8 +98,8 @@ fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
-pub fn encode_asked(asked: &Asked) -> Result<Vec<u8>, CodecError> {
-    encode(Kind::COMMAND, asked, COMMAND_BYTES_MAX)
+pub fn encode_asked(asked: &Asked, level: u32) -> Result<Vec<u8>, CodecError> {
+    encode(Kind::COMMAND, asked, level, COMMAND_BYTES_MAX)
 }
 
 /// A command from another manager.
@@ -111,8 +118,8 @@ pub fn decode_asked(bytes: &[u8]) -> Result<Asked, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
-pub fn encode_answer(answer: &Answer) -> Result<Vec<u8>, CodecError> {
-    encode(Kind::ANSWER, answer, COMMAND_BYTES_MAX)
+pub fn encode_answer(answer: &Answer, level: u32) -> Result<Vec<u8>, CodecError> {
+    encode(Kind::ANSWER, answer, level, COMMAND_BYTES_MAX)
 }
 
 /// The leader's answer.
@@ -127,8 +134,8 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Answer, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
-pub fn encode_assignments(assignments: &Assignments) -> Result<Vec<u8>, CodecError> {
-    encode(Kind::ASSIGNMENTS, assignments, ASSIGNMENTS_BYTES_MAX)
+pub fn encode_assignments(assignments: &Assignments, level: u32) -> Result<Vec<u8>, CodecError> {
+    encode(Kind::ASSIGNMENTS, assignments, level, ASSIGNMENTS_BYTES_MAX)
 }
 
 /// What this worker is to run.
@@ -143,8 +150,8 @@ pub fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
-pub fn encode_mesh(update: &mesh::Update) -> Result<Vec<u8>, CodecError> {
-    encode(Kind::MESH, update, ASSIGNMENTS_BYTES_MAX)
+pub fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecError> {
+    encode(Kind::MESH, update, level, ASSIGNMENTS_BYTES_MAX)
 }
 
 /// What this node is told of the cluster's services.
@@ -159,8 +166,8 @@ pub fn decode_mesh(bytes: &[u8]) -> Result<mesh::Update, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`REPORT_BYTES_MAX`].
-pub fn encode_report(report: &Report) -> Result<Vec<u8>, CodecError> {
-    encode(Kind::REPORT, report, REPORT_BYTES_MAX)
+pub fn encode_report(report: &Report, level: u32) -> Result<Vec<u8>, CodecError> {
+    encode(Kind::REPORT, report, level, REPORT_BYTES_MAX)
 }
 
 /// What a worker saw.
@@ -175,13 +182,20 @@ pub fn decode_report(bytes: &[u8]) -> Result<Report, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`DESCRIPTION_BYTES_MAX`].
-pub fn encode_description(description: &NodeDescription) -> Result<Vec<u8>, CodecError> {
-    introduce(description, FEATURE_LEVEL)
+pub fn encode_description(
+    description: &NodeDescription,
+    level: u32,
+) -> Result<Vec<u8>, CodecError> {
+    introduce(description, FEATURE_LEVEL, level)
 }
 
-fn introduce(description: &NodeDescription, feature_level: u32) -> Result<Vec<u8>, CodecError> {
-    let (kind, said) = (Kind::DESCRIPTION, (description, feature_level));
-    wire::encode(kind, DESCRIPTION_VERSION, &said, DESCRIPTION_BYTES_MAX).map_err(CodecError::Wire)
+fn introduce(
+    description: &NodeDescription,
+    supported: u32,
+    level: u32,
+) -> Result<Vec<u8>, CodecError> {
+    let message = (description, supported);
+    frame(Kind::DESCRIPTION, DESCRIPTION_VERSION, &message, level, DESCRIPTION_BYTES_MAX)
 }
 
 /// What another node says of itself, and the newest feature level that its release knows.
@@ -199,58 +213,23 @@ pub fn decode_description(bytes: &[u8]) -> Result<(NodeDescription, u32), CodecE
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use expect_test::expect_file;
 
     use super::*;
-    use crate::base::id::{NodeId, TaskId};
+    use crate::base::id::NodeId;
     use crate::logic::fixture;
-    use crate::logic::manager::io::Fence;
     use crate::model::sample;
     use crate::model::service::ServiceSpec;
-    use crate::model::task::TaskStatus;
-
-    fn create(spec: ServiceSpec) -> Command {
-        Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
-    }
-
-    #[test]
-    fn what_is_written_is_read() {
-        let asked =
-            Asked { request: RequestId::new(4), command: create(fixture::spec("a", "b", 2)) };
-        let bytes = encode_asked(&asked).unwrap();
-        assert_eq!(format!("{:?}", decode_asked(&bytes).unwrap()), format!("{asked:?}"));
-        for error in [CommandError::OutOfSequence, CommandError::NotLeader { leader: None }] {
-            let answer = Answer::new(Err(error.clone()));
-            let read = decode_answer(&encode_answer(&answer).unwrap()).unwrap();
-            assert_eq!(read.into_reply().unwrap_err(), error);
-        }
-        let status = TaskStatus { err: "x".to_owned(), ..fixture::task(1, 2).status };
-        let report = Report { statuses: vec![(TaskId::new(1), status)], ..Report::default() };
-        assert_eq!(decode_report(&encode_report(&report).unwrap()).unwrap(), report);
-        let description = NodeDescription { hostname: "pi".to_owned(), ..Default::default() };
-        let bytes = encode_description(&description).unwrap();
-        assert_eq!(decode_description(&bytes).unwrap(), (description, FEATURE_LEVEL));
-        let assignments = Assignments {
-            fence: Fence { epoch: 1, term: 2, index: 3 },
-            complete: true,
-            tasks: vec![Arc::new(fixture::task(1, 2))],
-            removed: vec![TaskId::new(2)],
-            networks: Vec::new(),
-        };
-        let read = decode_assignments(&encode_assignments(&assignments).unwrap()).unwrap();
-        assert_eq!(format!("{read:?}"), format!("{assignments:?}"));
-    }
 
     #[test]
     fn what_a_node_says_of_itself_is_frozen() {
         let description = sample::node().description;
-        let bytes = introduce(&description, 7).unwrap();
+        let bytes = introduce(&description, 7, 1).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_file!["../../../tests/data/wire/description-3.hex"].assert_eq(&format!("{text}\n"));
         assert_eq!(decode_description(&bytes).unwrap(), (description.clone(), 7));
-        let before = encode(Kind::DESCRIPTION, &description, DESCRIPTION_BYTES_MAX).unwrap();
+        let before = encode(Kind::DESCRIPTION, &description, 1, DESCRIPTION_BYTES_MAX).unwrap();
         assert_eq!(
             decode_description(&before).unwrap(),
             (description, 1),
@@ -267,7 +246,7 @@ mod tests {
         let mut spec = fixture::spec("a", "b", 2);
         let bytes = |spec: &ServiceSpec| {
             let command = Unchecked::CreateService { spec: spec.clone() };
-            encode(Kind::COMMAND, &(RequestId::new(4), command), COMMAND_BYTES_MAX).unwrap()
+            encode(Kind::COMMAND, &(RequestId::new(4), command), 1, COMMAND_BYTES_MAX).unwrap()
         };
         assert!(decode_asked(&bytes(&spec)).is_ok());
         spec.task.container.image = "not an image".to_owned();
@@ -277,7 +256,7 @@ mod tests {
     #[test]
     fn every_cut_and_every_other_kind_is_refused() {
         let command = Command::Transfer { to: Some(NodeId::new(1)) };
-        let bytes = encode_asked(&Asked { request: RequestId::new(4), command }).unwrap();
+        let bytes = encode_asked(&Asked { request: RequestId::new(4), command }, 1).unwrap();
         for end in 0..bytes.len() {
             assert!(decode_asked(&bytes[..end]).is_err(), "{end}");
         }

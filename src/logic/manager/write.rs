@@ -8,14 +8,16 @@ use super::flight::Own;
 use super::io::{CommandError, Reply};
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::{Now, Time};
-use crate::logic::codec;
+use crate::logic::codec::{self, CodecError};
 use crate::logic::orchestrator;
 use crate::logic::raft::io::ProposeError;
 use crate::logic::store::{ApplyResult, Effect, OWN_REQUEST, Store};
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
 use crate::model::object::ObjectId;
+use crate::model::schema;
 use crate::model::service::ServiceSpec;
-use crate::model::wire::SNAPSHOT_BYTES_MAX;
+use crate::model::wire::{SNAPSHOT_BYTES_MAX, WireError};
 
 /// Bytes of changes that one entry of the manager's own work holds, if it holds more than one.
 pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;
@@ -78,11 +80,18 @@ impl Manager {
     fn propose(
         &mut self,
         now: Now,
-        entry: Entry,
+        mut entry: Entry,
         waiting: Vec<RequestId>,
     ) -> Result<(), CommandError> {
-        let encoded = codec::encode_entry(&entry)
-            .map_err(|error| CommandError::Invalid(format!("cannot write this change: {error}")))?;
+        let level = self.log_level();
+        let encoded = codec::encode_entry(&entry, level).map_err(|error| match error {
+            CodecError::Wire(WireError::Level { needed, .. }) => self.level_too_low(needed),
+            error => CommandError::Invalid(format!("cannot write this change: {error}")),
+        })?;
+        if level < FEATURE_LEVEL {
+            // The leader must apply exactly what its followers decode.
+            entry = schema::downgraded(&entry, level).unwrap_or(entry);
+        }
         let bytes = encoded.len();
         let index =
             self.raft.propose(now.mono, Arc::from(encoded)).map_err(|error| self.not_now(error))?;
@@ -139,6 +148,10 @@ impl Manager {
             Effect::Node(node) => self.node_changed(node.id),
             Effect::Remove(ObjectId::Node(id)) => self.node_changed(*id),
             Effect::Cluster(cluster) => {
+                // The feature level may have risen.
+                for (id, description) in std::mem::take(&mut lead.deferred_descriptions) {
+                    lead.descriptions.entry(id).or_insert(description);
+                }
                 if cluster.rebalance {
                     lead.rebalance_at.get_or_insert(Time(0));
                 }

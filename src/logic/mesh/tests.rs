@@ -423,7 +423,7 @@ fn the_frozen_bytes_of_an_update() {
         ],
         put: vec![node(2), service(INGRESS, 1, "web", 9, &[300]), task(NET, 3, 2, true, &[80])],
     };
-    let bytes = wire::encode_mesh(&update).unwrap();
+    let bytes = wire::encode_mesh(&update, 1).unwrap();
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), update);
     let lines =
         bytes.chunks(32).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect());

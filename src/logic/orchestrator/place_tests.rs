@@ -92,7 +92,7 @@ impl Lab {
 fn volume(service: &mut Service, name: &str) {
     let (name, labels) = (name.to_owned(), BTreeMap::new());
     let kind = MountKind::Volume { name, labels, no_copy: false, subpath: String::new() };
-    let mount = Mount { target: "/data".to_owned(), read_only: false, kind };
+    let mount = Mount::new("/data".to_owned(), false, kind);
     service.spec.task.container.mounts = vec![mount];
 }
 

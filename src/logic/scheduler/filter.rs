@@ -5,9 +5,14 @@
 
 use super::constraint::Constraint;
 use super::{NodeInfo, TASKS_PER_NODE_MAX, platform};
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Availability, Node, NodeState};
+use crate::model::schema;
 use crate::model::service::{MountKind, TaskSpec};
 use crate::model::task::Task;
+
+/// The most nodes that one explanation names.
+const NAMES_MAX: usize = 5;
 
 /// One reason why a node cannot run a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,10 +25,11 @@ enum Filter {
     HostPort,
     MaxReplicas,
     TaskLimit,
+    FeatureLevel,
 }
 
 impl Filter {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Ready,
         Self::Resource,
         Self::Device,
@@ -32,6 +38,7 @@ impl Filter {
         Self::HostPort,
         Self::MaxReplicas,
         Self::TaskLimit,
+        Self::FeatureLevel,
     ];
 
     /// Whether the node, with so many active tasks of the service, may have the task.
@@ -51,10 +58,14 @@ impl Filter {
                 max == 0 || of_service < max
             }
             Self::TaskLimit => info.tasks < TASKS_PER_NODE_MAX,
+            Self::FeatureLevel => {
+                let level = info.node.feature_level();
+                level >= FEATURE_LEVEL || level >= schema::required_level(task)
+            }
         }
     }
 
-    fn explain(self, nodes: usize) -> String {
+    fn explain(self, nodes: usize, outdated: &[String]) -> String {
         let on = |what: &str| match nodes {
             1 => format!("{what} on 1 node"),
             n => format!("{what} on {n} nodes"),
@@ -69,6 +80,10 @@ impl Filter {
             Self::HostPort => on("host-mode port already in use"),
             Self::MaxReplicas => "max replicas per node limit exceed".to_owned(),
             Self::TaskLimit => on(&format!("limit of {TASKS_PER_NODE_MAX} tasks reached")),
+            Self::FeatureLevel => {
+                let more = if nodes > outdated.len() { " and others" } else { "" };
+                format!("upgrade skep on {}{more} to run this service", outdated.join(", "))
+            }
         }
     }
 }
@@ -80,27 +95,35 @@ pub(super) fn passes(info: &NodeInfo, of_service: u64, task: &Task) -> bool {
 
 /// Which filter refused how many nodes.
 #[derive(Debug, Default)]
-pub(super) struct Refusals([usize; Filter::ALL.len()]);
+pub(super) struct Refusals {
+    counts: [usize; Filter::ALL.len()],
+    /// Names of nodes that could run the task after an upgrade; at most [`NAMES_MAX`].
+    outdated: Vec<String>,
+}
 
 impl Refusals {
     /// Counts the filter that refuses the node, if one does.
     pub(super) fn note(&mut self, info: &NodeInfo, of_service: u64, task: &Task) {
         let at = Filter::ALL.iter().position(|filter| !filter.passes(info, of_service, task));
-        if let Some(count) = at.and_then(|at| self.0.get_mut(at)) {
-            *count += 1;
+        let Some(at) = at else { return };
+        self.counts[at] += 1;
+        if Filter::ALL[at] == Filter::FeatureLevel && self.outdated.len() < NAMES_MAX {
+            self.outdated.push(info.node.display_name());
         }
     }
 
     /// `no suitable node (a; b)`, what refused most nodes first.
     pub(super) fn explain(&self) -> String {
         let mut reasons: Vec<(usize, Filter)> =
-            self.0.iter().copied().zip(Filter::ALL).filter(|(count, _)| *count > 0).collect();
+            self.counts.iter().copied().zip(Filter::ALL).filter(|(count, _)| *count > 0).collect();
         reasons.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
         if reasons.is_empty() {
             return "no suitable node".to_owned();
         }
-        let texts: Vec<String> =
-            reasons.into_iter().map(|(count, filter)| filter.explain(count)).collect();
+        let texts: Vec<String> = reasons
+            .into_iter()
+            .map(|(count, filter)| filter.explain(count, &self.outdated))
+            .collect();
         format!("no suitable node ({})", texts.join("; "))
     }
 }

@@ -113,7 +113,7 @@ fn where_the_cluster_does_not_ask_for_it_nothing_moves() {
 }
 
 fn mount(kind: MountKind, read_only: bool) -> Mount {
-    Mount { target: "/data".to_owned(), read_only, kind }
+    Mount::new("/data".to_owned(), read_only, kind)
 }
 
 fn volume(name: &str) -> MountKind {

@@ -1,7 +1,7 @@
-//! The frozen bytes of entries and snapshots. They change only with a new version.
+//! The frozen bytes of entries and snapshots.
 //!
-//! A difference here means that a log which an older release wrote can no longer be read: make a new
-//! version, and keep the old files and their reader (`model::v2`).
+//! A difference here means that a log which an older release wrote can no longer be read: declare the
+//! feature level of the new field (`model::schema`).
 
 use expect_test::{ExpectFile, expect_file};
 
@@ -39,7 +39,7 @@ fn store(objects: Vec<Object>) -> Store {
 fn entries() {
     let now = expect_file!["../../../tests/data/wire/store-entry-3.hex"];
     let entry = sample::entry(sample::objects());
-    now.assert_eq(&hex(&codec::encode_entry(&entry).unwrap()));
+    now.assert_eq(&hex(&codec::encode_entry(&entry, 1).unwrap()));
     assert_eq!(codec::decode_entry(&bytes_of(&now)).unwrap(), entry);
 
     for (old, objects) in [

@@ -272,7 +272,7 @@ proptest! {
             (Store::default(), Store::default(), Store::default(), Model::default());
         for (at, entry) in entries.iter().enumerate() {
             let index = store.index() + 1;
-            let bytes = codec::encode_entry(entry).unwrap();
+            let bytes = codec::encode_entry(entry, 1).unwrap();
             prop_assert_eq!(&codec::decode_entry(&bytes).unwrap(), entry);
             if at == restart {
                 restarted = Store::restore(&store.snapshot().unwrap()).unwrap();

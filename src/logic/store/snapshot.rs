@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{ApplyResult, Effect, Store};
 use crate::base::id::{RequestId, ServiceId};
 use crate::logic::codec::{self, CodecError, STORE_SNAPSHOT, STORE_SNAPSHOT_BYTES_MAX};
-use crate::model::cluster::Cluster;
+use crate::model::cluster::{Cluster, FEATURE_LEVEL};
 use crate::model::network::Network;
 use crate::model::node::Node;
 use crate::model::object::ObjectId;
@@ -149,7 +149,8 @@ impl Store {
                 .filter_map(|request| Some((*request, *answers.by_request.get(request)?)))
                 .collect(),
         };
-        codec::encode(STORE_SNAPSHOT, &snapshot, STORE_SNAPSHOT_BYTES_MAX)
+        // All content came through the log, so the frame's level is at most the cluster's.
+        codec::encode(STORE_SNAPSHOT, &snapshot, FEATURE_LEVEL, STORE_SNAPSHOT_BYTES_MAX)
             .map_err(SnapshotError::Encode)
     }
 

@@ -140,13 +140,13 @@ fn a_result_is_not_longer_than_the_limit() {
 fn bind(source: &str, target: &str) -> Mount {
     let (propagation, non_recursive) = (Propagation::Rprivate, false);
     let kind = MountKind::Bind { source: source.to_owned(), propagation, non_recursive };
-    Mount { target: target.to_owned(), read_only: false, kind }
+    Mount::new(target.to_owned(), false, kind)
 }
 
 fn volume(name: &str) -> Mount {
     let (labels, no_copy, subpath) = (Labels::new(), false, String::new());
     let kind = MountKind::Volume { name: name.to_owned(), labels, no_copy, subpath };
-    Mount { target: "/v".to_owned(), read_only: false, kind }
+    Mount::new("/v".to_owned(), false, kind)
 }
 
 fn container(env: &str, hostname: &str, mounts: Vec<Mount>) -> ContainerSpec {

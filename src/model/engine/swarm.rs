@@ -17,7 +17,11 @@ engine! {
             subnet_size: u32,
             data_path_port: u32,
         }
-        omit { join_tokens: Option<JoinTokens> }
+        omit {
+            join_tokens: Option<JoinTokens>,
+            /// The cluster's feature level; not known to Docker.
+            feature_level: u32,
+        }
     }
 
     /// The secrets that let a machine join.

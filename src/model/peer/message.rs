@@ -144,27 +144,27 @@ impl Message {
     /// Appends the message's frame to `out`; leaves `out` as it was on an error.
     ///
     /// # Errors
-    /// When it is above the limit of its kind.
-    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), WireError> {
+    /// When it is above the limit of its kind, or a peer at feature level `level` cannot decode it.
+    pub fn encode_into(&self, level: u32, out: &mut Vec<u8>) -> Result<(), WireError> {
         let kind = self.kind();
         let max = limit(kind);
         match self {
-            Self::Hello(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Welcome(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Refused(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Join(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Joined(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Renewed(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Told(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Present(it) => wire::encode_into(kind, FIRST, it, max, out),
+            Self::Hello(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Welcome(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Refused(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Join(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Joined(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Renewed(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Told(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Present(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Ending | Self::GoingDown | Self::LogsOver => {
-                wire::encode_into(kind, FIRST, &(), max, out)
+                wire::encode_for(level, kind, FIRST, &(), max, out)
             }
-            Self::AskLogs(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Logs(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::AskExec(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Exec(it) => wire::encode_into(kind, FIRST, it, max, out),
-            Self::Ping(it) | Self::Pong(it) => wire::encode_into(kind, FIRST, it, max, out),
+            Self::AskLogs(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Logs(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::AskExec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Exec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::Ping(it) | Self::Pong(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Renew(bytes)
             | Self::Raft(bytes)
             | Self::Part(bytes)

@@ -114,7 +114,7 @@ fn frames_are_frozen_and_come_back() {
     let mut text = String::new();
     for message in messages().into_iter().chain(execs()) {
         let mut bytes = Vec::new();
-        message.encode_into(&mut bytes).unwrap();
+        message.encode_into(1, &mut bytes).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         text += &format!("{hex}\n");
         let (frame, rest) = wire::split(&bytes, limit(message.kind())).unwrap();
@@ -126,12 +126,12 @@ fn frames_are_frozen_and_come_back() {
 #[test]
 fn what_is_too_long_or_unknown_is_refused() {
     let mut out = vec![7];
-    let long = Message::Raft(vec![0; MEMBER_BYTES_MAX + 1]).encode_into(&mut out);
+    let long = Message::Raft(vec![0; MEMBER_BYTES_MAX + 1]).encode_into(1, &mut out);
     assert!(matches!(long, Err(WireError::TooLong { .. })));
-    let long = Message::Refused(Refusal::Other("x".repeat(5_000))).encode_into(&mut out);
+    let long = Message::Refused(Refusal::Other("x".repeat(5_000))).encode_into(1, &mut out);
     assert!(matches!(long, Err(WireError::TooLong { .. })));
     assert_eq!(out, [7]);
-    assert!(Message::Raft(vec![0; MEMBER_BYTES_MAX]).encode_into(&mut out).is_ok());
+    assert!(Message::Raft(vec![0; MEMBER_BYTES_MAX]).encode_into(1, &mut out).is_ok());
     for (kind, version) in [(Kind::ENTRY, 1), (Kind(999), 1), (Kind::PEER_RAFT, 2)] {
         let frame = Frame { kind, version, payload: &[] };
         assert_eq!(Message::decode(&frame), Err(WireError::Unknown { kind, version }));
@@ -191,6 +191,8 @@ fn the_newest_version_of_both_is_spoken() {
     let hello = |oldest, newest| Hello { oldest, newest, call: 1 }.agree();
     let oldest = Welcome { version: PROTOCOL_OLDEST };
     assert_eq!(hello(1, PROTOCOL_OLDEST), Ok(oldest));
+    let levels = [3, 4, u16::MAX].map(|newest| hello(3, newest).unwrap().level());
+    assert_eq!(levels, [1, 2, FEATURE_LEVEL]);
     assert_eq!(hello(0, 9), Ok(Welcome { version: PROTOCOL_NEWEST }));
     let none = Err(Refusal::Version { oldest: PROTOCOL_OLDEST, newest: PROTOCOL_NEWEST });
     assert_eq!(hello(PROTOCOL_NEWEST + 1, 9), none);

@@ -59,12 +59,6 @@ fn what_is_refused_is_refused_by_name() {
             "mounts of type image",
         ),
         (
-            container(
-                r#""Mounts":[{"Type":"bind","Source":"/a","Target":"/a","BindOptions":{"CreateMountpoint":true}}]"#,
-            ),
-            "bind-create-src",
-        ),
-        (
             r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"x"},"LogDriver":{"Name":"journald"}}}"#
                 .to_owned(),
             "the log driver journald",

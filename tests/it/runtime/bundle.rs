@@ -6,7 +6,7 @@ use skep::model::service::{Device, Labels, Mount, MountKind, Propagation, Ulimit
 use super::{World, strings, task};
 
 fn mount(target: &str, read_only: bool, kind: MountKind) -> Mount {
-    Mount { target: target.into(), read_only, kind }
+    Mount::new(target.into(), read_only, kind)
 }
 
 fn bind(source: &std::path::Path) -> MountKind {

@@ -100,6 +100,7 @@ fn a_full_disk_never_holds_up_the_container() {
         while [ ! -e /go/end ]; do sleep 0.05; done";
     let mut inputs = world.shell(script);
     inputs.container.mounts = vec![skep::model::service::Mount {
+        create_source: false,
         target: "/go".into(),
         read_only: false,
         kind: skep::model::service::MountKind::Bind {

@@ -90,7 +90,7 @@ fn a_silent_peer_and_one_that_is_gone_are_noticed() {
 
 #[test]
 fn an_outbox_is_bounded_by_messages_and_by_bytes() {
-    let (outbox, drain) = Outbox::new();
+    let (outbox, drain) = Outbox::new(1);
     let small = Message::Raft(vec![1]);
     assert_eq!((0..2_000).filter(|_| outbox.push(&small)).count(), OUTBOX_FRAMES_MAX);
     drain.clear();
@@ -109,7 +109,7 @@ fn an_outbox_is_bounded_by_messages_and_by_bytes() {
 
 #[test]
 fn what_is_longer_than_the_queue_has_its_turn_behind_short_ones() {
-    let (outbox, drain) = Outbox::new();
+    let (outbox, drain) = Outbox::new(1);
     let long = || vec![7; 2 * OUTBOX_BYTES_MAX];
     assert!(outbox.push(&Message::Mesh(vec![1])) && outbox.push_long(long(), Message::Assign));
     assert!(!outbox.push(&Message::Mesh(vec![2])) && !outbox.push_long(long(), Message::Assign));
@@ -120,7 +120,7 @@ fn what_is_longer_than_the_queue_has_its_turn_behind_short_ones() {
 #[test]
 fn consensus_is_carried_in_order_until_the_other_end_is_gone() {
     let (mut welcomed, dialled) = between(Call::Raft);
-    let (outbox, drain) = Outbox::new();
+    let (outbox, drain) = Outbox::new(1);
     for number in 0..200u8 {
         assert!(outbox.push(&Message::Raft(vec![number])));
     }
@@ -144,7 +144,7 @@ type Ended = (Result<(), ConnectionError>, Vec<Message>);
 /// machine stood still meanwhile: a third ping may have come, or the silence have ended it.
 fn session_of_two_pings() -> Option<(Ended, Ended)> {
     let (welcomed, dialled) = between(Call::Session);
-    let ((down, leaders_drain), (up, workers_drain)) = (Outbox::new(), Outbox::new());
+    let ((down, leaders_drain), (up, workers_drain)) = (Outbox::new(1), Outbox::new(1));
     assert!(down.push(&Message::Assign(vec![1])) && up.push(&Message::Report(vec![2])));
     let (mut at_leader, mut at_worker) = (Vec::new(), Vec::new());
     let mut down = Some(down);
@@ -186,7 +186,7 @@ fn the_last_word_is_heard_though_nothing_can_be_said_any_more() {
     let (mut welcomed, mut dialled) = between(Call::Session);
     smol::future::block_on(dialled.connection.sender.send(&Message::GoingDown)).unwrap();
     drop(dialled);
-    let (outbox, drain) = Outbox::new();
+    let (outbox, drain) = Outbox::new(1);
     let news = Message::Assign(vec![1]);
     // The kernel of who is gone answers that nobody is there.
     smol::future::block_on(welcomed.connection.sender.send(&news)).unwrap();
@@ -304,7 +304,7 @@ fn a_command_goes_to_the_leader_of_now() {
 #[test]
 fn who_says_more_than_is_handled_does_not_keep_the_thread() {
     let (welcomed, mut dialled) = between(Call::Session);
-    let (_outbox, drain) = Outbox::new();
+    let (_outbox, drain) = Outbox::new(1);
     (0..2_000).for_each(|number| dialled.connection.sender.queue(&Message::Ping(number)).unwrap());
     smol::future::block_on(dialled.connection.sender.flush()).unwrap();
     let heard = std::cell::Cell::new(0);

@@ -22,7 +22,7 @@ async fn raw(cluster: &Cluster, own: Option<&Node>, address: SocketAddr) -> Clie
 
 fn bytes(message: &Message) -> Vec<u8> {
     let mut bytes = Vec::new();
-    message.encode_into(&mut bytes).unwrap();
+    message.encode_into(1, &mut bytes).unwrap();
     bytes
 }
 

@@ -86,7 +86,7 @@ pub(super) fn set(spec: &mut ServiceSpec, text: &str) {
                 let (labels, subpath) = (BTreeMap::new(), String::new());
                 let kind =
                     MountKind::Volume { name: value.to_owned(), labels, no_copy: false, subpath };
-                let mount = Mount { target: "/data".to_owned(), read_only: false, kind };
+                let mount = Mount::new("/data".to_owned(), false, kind);
                 spec.task.container.mounts = vec![mount];
             }
             "memory" => spec.task.resources.reserve_memory_bytes = number(),
