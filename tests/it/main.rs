@@ -32,6 +32,7 @@ mod node;
 mod proxy;
 mod published_ports;
 mod pushed;
+mod released_data;
 mod runtime;
 mod service;
 mod service_image;

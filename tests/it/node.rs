@@ -64,7 +64,7 @@ impl Node {
         Self::start_prepared(extra, |_| {})
     }
 
-    fn start_prepared(extra: &[&str], prepare: impl FnOnce(&Path)) -> Self {
+    pub(crate) fn start_prepared(extra: &[&str], prepare: impl FnOnce(&Path)) -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests need root: sudo tests/run.sh");
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
         // Fixed width, so that no test's path is a prefix of another's.
