@@ -80,8 +80,8 @@ impl Net {
 	}}
 	chain {CHAIN} {{
 		type filter hook forward priority filter; policy accept;
-		iifname "sk*" accept
-		oifname "sk*" accept
+		iifname "sk*" meta iifkind "veth" accept
+		oifname "sk*" meta oifkind "veth" accept
 		meta iifkind "bridge" add @bridges {{ iif . iif }} iif . oif @bridges accept
 		meta nfproto ipv4 counter drop
 	}}

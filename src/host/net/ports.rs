@@ -30,7 +30,10 @@ impl Net {
     /// # Errors
     /// When the namespace cannot be entered or nft rejects the table.
     pub fn redirect_ports(&self, task: &TaskNet, ports: &[Port]) -> Result<()> {
-        let Some(table) = render(&task.addresses, ports, self.names.gateway) else { return Ok(()) };
+        let ports: Vec<_> = ports.iter().map(|port| (port.protocol, port.target)).collect();
+        let Some(table) = render(&task.addresses, &ports, self.names.gateway) else {
+            return Ok(());
+        };
         let task = task.task;
         let install = || {
             netns::enter_or_create(&self.netns_path(task))
@@ -53,15 +56,19 @@ impl Net {
 /// writes each candidate address into the packet and restores the first address if none matches.
 /// `socket transparent { 0, 1 }` means "a socket exists": unlike `socket wildcard`, it also matches
 /// when the lookup finds an earlier connection in TIME_WAIT.
-fn render(addresses: &[TaskAddress], ports: &[Port], gateway: Ipv4Addr) -> Option<String> {
+pub(super) fn render(
+    addresses: &[TaskAddress],
+    ports: &[(Protocol, u16)],
+    gateway: Ipv4Addr,
+) -> Option<String> {
     let (primary, others) = addresses.split_first()?;
     let (first, last) = (primary.address, others.last()?.address);
     if ports.is_empty() {
         return None;
     }
-    let targets = ports.iter().map(|port| match port.protocol {
-        Protocol::Tcp => format!("tcp . {}", port.target),
-        Protocol::Udp => format!("udp . {}", port.target),
+    let targets = ports.iter().map(|(protocol, target)| match protocol {
+        Protocol::Tcp => format!("tcp . {target}"),
+        Protocol::Udp => format!("udp . {target}"),
     });
     let targets = Vec::from_iter(targets.collect::<BTreeSet<_>>()).join(", ");
     let not_from_peer = match primary.reach {

@@ -13,9 +13,11 @@ use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 
 use super::nft::Nft;
-use super::{MTU_MAX, Names, NetError, NetState, NftError, Result, render};
+use super::{MTU_MAX, Names, NetError, NetState, NftError, Result, TaskAddress, ports, render};
+use crate::base::id::NetworkId;
 use crate::host::netlink::{Socket, VethPair};
 use crate::model::network::{Reach, Subnet};
+use crate::model::service::Protocol;
 
 /// What was tried.
 #[derive(Debug)]
@@ -24,6 +26,8 @@ pub struct Trial {
     pub veth: Result<()>,
     /// The packet rules.
     pub rules: std::result::Result<(), NftError>,
+    /// The rules that serve a published port on every address of a task.
+    pub redirection: std::result::Result<(), NftError>,
 }
 
 /// Tries it for a daemon with this data root. Needs root.
@@ -36,11 +40,10 @@ pub fn try_out(data_root: &Path) -> io::Result<Trial> {
     let tried = thread::Builder::new().name("trial".to_owned()).spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         let own = File::open("/proc/thread-self/ns/net")?;
-        Ok((link(&own), nft.and_then(|nft| rules(&nft, &names))))
+        let redirection = nft.as_ref().map_or(Ok(()), |nft| redirection(nft, &names));
+        Ok(Trial { veth: link(&own), rules: nft.and_then(|nft| rules(&nft, &names)), redirection })
     })?;
-    let tried: io::Result<_> = tried.join().unwrap_or_else(|_| Err(Errno::EIO.into()));
-    let (veth, rules) = tried?;
-    Ok(Trial { veth, rules })
+    tried.join().unwrap_or_else(|_| Err(Errno::EIO.into()))
 }
 
 fn link(own: &File) -> Result<()> {
@@ -63,4 +66,15 @@ fn rules(nft: &Nft, names: &Names) -> std::result::Result<(), NftError> {
     let source = (format!("{}0", names.link_prefix), Ipv4Addr::new(10, 0, 0, 2));
     let state = NetState { sources: [source].into(), networks: [(subnet, Reach::Joined)].into() };
     nft.apply("make a table", &render(names, &state))
+}
+
+fn redirection(nft: &Nft, names: &Names) -> std::result::Result<(), NftError> {
+    let addresses = [0, 1].map(|n| TaskAddress {
+        network: NetworkId::new(n.into()),
+        address: Ipv4Addr::new(10, 0, n, 2),
+        subnet: Subnet { base: Ipv4Addr::new(10, 0, n, 0), prefix: 24 },
+        reach: Reach::Joined,
+    });
+    let table = ports::render(&addresses, &[(Protocol::Udp, 53)], names.gateway);
+    nft.apply("redirect published ports", &table.expect("two addresses and a port need a table"))
 }

@@ -85,9 +85,17 @@ pub fn look(data_root: &Path, with_ports: bool) -> Vec<Finding> {
     cgroups(&mut found);
     runc(&mut found);
     match trial::try_out(data_root) {
-        Ok(Trial { veth, rules }) => {
+        Ok(Trial { veth, rules, redirection }) => {
             found.push(Finding::of("veth", veth.map(|()| "")));
+            let redirection = redirection.err().filter(|_| rules.is_ok());
             found.push(nftables(rules));
+            found.extend(redirection.map(|error| {
+                let detail = format!(
+                    "published ports of services on a network may not answer (modprobe nft_nat, or \
+                     listen on 0.0.0.0 and publish UDP with source=client): {error}"
+                );
+                Finding::new("published ports", Verdict::Poor, detail)
+            }));
         }
         Err(error) => found.push(Finding::of::<&str, _>("network namespaces", Err(error))),
     }
