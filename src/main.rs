@@ -59,6 +59,9 @@ fn main() -> ExitCode {
         Some((&"proxy", rest)) => skep::proxy::run(rest),
         Some((&"hello", _)) => skep::hello::run(),
         Some((&host::upgrade::LEVEL_FLAG, [])) => printed(&format!("{FEATURE_LEVEL}\n")),
+        Some((&host::upgrade::LEVEL_FLAG, [data_root])) => {
+            printed(&format!("{}\n", host::stored_level::required(Path::new(data_root))))
+        }
         Some(_) | None => {
             let hooks = Hooks {
                 start_daemon,
@@ -144,10 +147,10 @@ fn look_at_machine(data_root: &Path, with_ports: bool) -> Result<Vec<Needed>, St
     Ok(found.collect())
 }
 
-fn upgrade(file: &Path, data_root: &Path, cluster_level: u32) -> Result<String, String> {
+fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
     must_be_root()?;
     let (daemon, program) = installed(data_root)?;
-    let level = cluster_level.max(host::stored_level::of_tasks(data_root));
+    let level = host::stored_level::required(data_root);
     let done = host::upgrade::upgrade(file, &program, daemon.as_ref(), level)
         .map_err(|err| chain::text(&err))?;
     let Upgraded { old, new } = done;

@@ -74,11 +74,7 @@ pub fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         }
     };
     let root = data_root(args.data_root.as_deref());
-    // Only a running manager reports the level. Otherwise the old daemon itself rejects a newer log.
-    let info = ctx.client.get::<Info>("/info").ok();
-    let info = info.filter(|info| Path::new(&info.docker_root_dir) == root);
-    let level = info.and_then(|info| info.swarm.cluster).map_or(0, |it| it.feature_level);
-    let said = (hooks.upgrade)(Path::new(file), &root, level).map_err(plain)?;
+    let said = (hooks.upgrade)(Path::new(file), &root).map_err(plain)?;
     ctx.line(&said)
 }
 

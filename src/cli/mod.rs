@@ -70,8 +70,7 @@ pub struct Hooks {
     /// an error says why nobody can tell.
     pub look_at_machine: fn(&Path, bool) -> Result<Vec<Needed>, String>,
     /// Puts a program in the place of that of the daemon with this data root; says what it did.
-    /// The program must support the given feature level.
-    pub upgrade: fn(&Path, &Path, u32) -> Result<String, String>,
+    pub upgrade: fn(&Path, &Path) -> Result<String, String>,
     /// Whether something of the daemon with this data root runs. An error says why [`Self::uninstall`]
     /// cannot do its work. Changes nothing.
     pub check_uninstall: fn(&Path) -> Result<bool, String>,

@@ -7,6 +7,7 @@
 //! queued before builds on entries that are not there, and the manager proposes other entries with
 //! the same indexes: an event could not tell which of them it means.
 
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
@@ -15,6 +16,7 @@ use async_channel::Sender as Events;
 use super::handle::Event;
 use crate::base::chain;
 use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
+use crate::host::stored_level;
 use crate::logic::raft::codec;
 use crate::logic::raft::io::{self as raft, Snapshot, Ticket};
 use crate::model::wire::LogRecord;
@@ -51,12 +53,12 @@ pub(super) struct LogThread {
 
 impl LogThread {
     /// Starts the thread.
-    pub(super) fn start(wal: Wal, events: Events<Event>) -> std::io::Result<Self> {
+    pub(super) fn start(wal: Wal, dir: PathBuf, events: Events<Event>) -> std::io::Result<Self> {
         let (writes, queue) = channel();
         let thread = Builder::new()
             .name("log".to_owned())
             .stack_size(256 << 10)
-            .spawn(move || run(wal, &queue, &events))?;
+            .spawn(move || run(wal, &dir, &queue, &events))?;
         Ok(Self { writes: Some(writes), feature_level: 0, thread: Some(thread) })
     }
 
@@ -87,7 +89,7 @@ impl LogThread {
     }
 }
 
-fn run(wal: Wal, queue: &Receiver<Write>, events: &Events<Event>) {
+fn run(wal: Wal, dir: &Path, queue: &Receiver<Write>, events: &Events<Event>) {
     let mut writer = Writer { wal, refused: false };
     let mut next = queue.recv().ok();
     while let Some(write) = next.take() {
@@ -108,6 +110,9 @@ fn run(wal: Wal, queue: &Receiver<Write>, events: &Events<Event>) {
             Write::Snapshot(snapshot) => vec![writer.save(&snapshot)],
             Write::FeatureLevel(level) => {
                 writer.wal.set_feature_level(level);
+                if let Err(err) = stored_level::record(dir, level) {
+                    log::warn!("cannot record the feature level: {}", chain::text(&err));
+                }
                 Vec::new()
             }
             Write::Resume => {

@@ -274,7 +274,8 @@ impl Host {
             self.clock.now(),
         )
         .map_err(|err| Fatal::new("cannot read what the log holds", err))?;
-        let log = LogThread::start(wal, shared.brain.clone()).map_err(|err| thread("log", err))?;
+        let log = LogThread::start(wal, self.data.raft(), shared.brain.clone())
+            .map_err(|err| thread("log", err))?;
         Ok(Seat { manager, log })
     }
 

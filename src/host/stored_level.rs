@@ -1,18 +1,39 @@
-//! The feature level that a binary needs to read a node's task records.
+//! The feature level that a binary needs to read a data root.
+//!
+//! A manager keeps an unencrypted copy of the cluster's level beside its log, so a rollback can be
+//! checked while the daemon is stopped or locked.
 
 use std::fs;
 use std::path::Path;
 
-use super::disk::ledger;
+use super::disk::ledger::{self, LedgerError};
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::{Frame, Kind};
 
-/// The highest level among the task records in a data root. Ignores records that no release can read.
+const FILE: &str = "feature-level";
+
+/// The highest level of the log and the task records. Ignores files that no release can read.
 #[must_use]
-pub fn of_tasks(data_root: &Path) -> u32 {
+pub fn required(data_root: &Path) -> u32 {
     let tasks = fs::read_dir(data_root.join("tasks")).into_iter().flatten().flatten();
     let records =
         tasks.filter_map(|task| ledger::load(&task.path().join("task"), Kind::TASK).ok()?);
     let level = |(version, _)| Frame { kind: Kind::TASK, version, payload: &[] }.level();
-    records.map(level).max().unwrap_or(BASE_LEVEL)
+    records.map(level).fold(of_log(&data_root.join("raft")), u32::max)
+}
+
+/// Records the cluster's level in the log's directory if it has risen.
+///
+/// # Errors
+/// When the file cannot be written.
+pub fn record(log_dir: &Path, level: u32) -> Result<(), LedgerError> {
+    if level <= of_log(log_dir) {
+        return Ok(());
+    }
+    ledger::replace_bytes(&log_dir.join(FILE), format!("{level}\n").as_bytes())
+}
+
+fn of_log(log_dir: &Path) -> u32 {
+    let text = fs::read_to_string(log_dir.join(FILE)).unwrap_or_default();
+    text.trim().parse().unwrap_or(BASE_LEVEL)
 }

@@ -33,7 +33,7 @@ const NEW: &str = ".upgrade";
 /// How long a program may take to tell its version.
 const VERSION_LIMIT: Duration = Duration::from_secs(30);
 
-/// Makes skep print the highest feature level that it supports.
+/// Makes skep print the highest feature level that it supports, or the level that a data root needs.
 pub const LEVEL_FLAG: &str = "--feature-level";
 
 /// The start of the output of `--version`.

@@ -48,7 +48,7 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     });
     assert_intact(&node);
     assert_eq!(node.api("/swarm")["FeatureLevel"], 1);
-    assert_eq!(stored_level::of_tasks(&node.data_root()), 1, "a rollback is still possible");
+    assert_eq!(stored_level::required(&node.data_root()), 1, "a rollback is still possible");
 
     let source = node.dir.join("created/on/demand");
     let mount = format!("type=bind,src={},dst=/data,bind-create-src", source.display());
@@ -58,10 +58,12 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     let refusal = node.fails(&create).err;
     assert!(refusal.contains("run 'skep upgrade --finalize'"), "{refusal}");
     node.ok(&["upgrade", "--finalize"]);
+    node.wait("the recorded level", || {
+        (stored_level::required(&node.data_root()) == 2).then_some(())
+    });
     node.ok(&create);
     let task = node.wait_running("new", 1).remove(0);
     assert!(source.is_dir());
-    assert_eq!(stored_level::of_tasks(&node.data_root()), 2);
 
     // The log and the task records now hold frames of both levels.
     node.stop_daemon();

@@ -155,7 +155,7 @@ prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
 
 replace_binary() {
   local dir=$swarm_dir/$1
-  in_node "$1" "$dir/skep" -H "unix://$dir/exec/skep.sock" upgrade --data-root "$dir/data" "$2"
+  in_node "$1" "$dir/skep" upgrade --data-root "$dir/data" "$2"
 }
 
 # Installs a binary on nodes, one at a time, and uses the mixed cluster after each.
