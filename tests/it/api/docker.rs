@@ -27,7 +27,7 @@ fn version_and_info() {
         }
         let json =
             docker.ok(&["version", "--format", "{{.Server.Version}} {{.Server.APIVersion}}"]);
-        assert_eq!(json, "0.1.0 1.51\n");
+        assert_eq!(json, concat!(env!("CARGO_PKG_VERSION"), " 1.51\n"));
         let info = docker.ok(&["info"]);
         for wanted in [
             "Swarm: active",
@@ -51,7 +51,11 @@ fn nodes() {
     each(|docker, _| {
         let table = docker.ok(&["node", "ls"]);
         let cells = row(&table, 1, "node1");
-        assert_eq!(cells[1..], ["node1", "Ready", "Active", "Leader", "0.1.0"], "{table}");
+        assert_eq!(
+            cells[1..],
+            ["node1", "Ready", "Active", "Leader", env!("CARGO_PKG_VERSION")],
+            "{table}"
+        );
         let id = docker.ok(&["node", "ls", "-q"]).trim().to_owned();
         assert_eq!(id.len(), 25);
         let name = docker.ok(&["node", "inspect", "--format", "{{.Description.Hostname}}", "self"]);

@@ -63,7 +63,7 @@ impl Twin {
             },
             nano_cpus: 2_000_000_000,
             memory_bytes: 1 << 30,
-            engine_version: "0.1.0".to_owned(),
+            engine_version: env!("CARGO_PKG_VERSION").to_owned(),
             ..NodeDescription::default()
         };
         let facts = Facts {
