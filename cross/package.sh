@@ -31,14 +31,17 @@ build_archive() {
 }
 
 build_deb() {
-  local root=$work/deb share=$work/deb/usr/share kib
+  local root=$work/deb share=$work/deb/usr/share kib level
   install -D -m 755 "$binary" "$root/usr/bin/skep"
   install -D -m 644 "$completions/skep.bash" "$share/bash-completion/completions/skep"
   install -D -m 644 "$completions/skep.zsh" "$share/zsh/vendor-completions/_skep"
   install -D -m 644 "$completions/skep.fish" "$share/fish/vendor_completions.d/skep.fish"
   mkdir -p "$share/doc/skep"
   cat "$top/LICENSE" "$licences" >"$share/doc/skep/copyright"
-  install -D -m 755 -t "$root/DEBIAN" "$top"/cross/deb/{postinst,prerm}
+  install -D -m 755 -t "$root/DEBIAN" "$top"/cross/deb/{preinst,postinst,prerm}
+  # A cross-compiled binary cannot report its own level here.
+  level=$(grep -oP 'const FEATURE_LEVEL: u32 = \K[0-9]+' "$top/src/model/cluster.rs")
+  sed -i "s/@FEATURE_LEVEL@/$level/" "$root/DEBIAN/preinst"
   (cd "$root" && find usr -type f | sort | xargs md5sum >DEBIAN/md5sums)
   # Not du, whose result depends on the file system.
   kib=$(($(find "$root/usr" -type f -exec cat {} + | wc -c) / 1024 + 1))

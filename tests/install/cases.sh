@@ -75,6 +75,12 @@ case_package() {
 
   prints 2.0.0 apt-get install -y ./v2/*.deb
   assert_runs v2
+  # Simulates a cluster that a later release has finalized.
+  echo 99 >/var/lib/skep/raft/feature-level
+  fails_with 'rollback window has ended' dpkg -i v1/*.deb
+  fails_with 'rollback window has ended' skep upgrade v1/skep-*-"$(uname -m)"
+  skep --feature-level >/var/lib/skep/raft/feature-level
+  assert_runs v2
   fails_with 'install the previous package' dpkg -i broken/*.deb
   prints Installed sh v1/install.sh v1
   assert_runs v1

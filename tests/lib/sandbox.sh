@@ -65,7 +65,7 @@ EOF
 [ "$1" != --boot ] || boot "${@:2}"
 need_packages /lib/systemd/systemd:systemd ip:iproute2
 cgroup=/sys/fs/cgroup/systemd/skep-sandbox-$$
-[ -d "${cgroup%/*}" ] || not_run "the systemd sandbox needs cgroup v1 or hybrid; 'tests/long.sh vm' covers cgroup v2"
+[ -d "${cgroup%/*}" ] || not_run "the systemd sandbox needs cgroup v1 or hybrid"
 work=$(mktemp -d "${TMPDIR:-/tmp}/skepsandbox.XXXXXX")
 trap 'rm -rf "$work"; find "$cgroup" -depth -type d -exec rmdir {} +' EXIT
 mkdir "$cgroup" "$work"/{mnt,result}
