@@ -61,9 +61,8 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
         } else if let Ok((leader, connection)) = found {
             let number = shared.number();
             let (outbox, drain) = Outbox::new(connection.level());
-            let (description, advertise) =
-                (description(&shared, outbox.level()), book.advertise.clone());
-            let present = Present { description, advertise };
+            let description = description(&shared, outbox.level());
+            let present = Present { description, advertise: book.advertise.clone() };
             if outbox.push(&Message::Present(present)) {
                 shared.tell(Heard::Opened { number, leader, outbox }).await;
                 let (ended, end) = async_channel::bounded(1);
