@@ -136,7 +136,8 @@ fn an_upgrade_keeps_what_runs_and_a_bad_one_is_taken_back() {
     let bad = node.dir.join("bad");
     // Its user's terminal closes just then, which must not leave the machine without a daemon.
     let ends = "kill -HUP $PPID; kill -INT $PPID; kill -TERM $PPID; echo no good >&2; exit 1";
-    let text = format!("[ \"$1\" = --version ] && echo skep version 9 && exit; {ends}");
+    let queries = "--version) echo skep version 9;; --feature-level) echo 9;;";
+    let text = format!("case $1 in {queries} *) {ends};; esac");
     script(&node, &bad, &text);
     let refused = run(&node, &program, &["upgrade", bad.to_str().unwrap()], &data);
     assert_eq!(refused.code, 1, "{refused:?}");

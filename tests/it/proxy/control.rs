@@ -319,7 +319,9 @@ fn hostile_packets_are_refused_and_change_nothing() {
         let before = descriptors(world.pid());
         let good = Message::Shutdown(Shutdown { drain: false }).encode().unwrap();
         let mut packets: Vec<Vec<u8>> = (1..good.len()).map(|end| good[..end].to_vec()).collect();
-        packets.extend([vec![0xff; 60_000], vec![0; 65_537], vec![8, 9, 1, 0, 0, 0, 0]]);
+        packets.extend([vec![0xff; 60_000], vec![0; 65_537]]);
+        // The version byte with an unknown layout, and with an unknown feature level.
+        packets.extend([0x07, 0xf9].map(|version| vec![8, version, 1, 0, 0, 0, 0]));
         packets.push(Message::Bye.encode().unwrap());
         for packet in &packets {
             let channel = Channel::connect(&world.socket()).unwrap();
