@@ -59,6 +59,7 @@ pub(super) fn read(options: &Options, runc: &str) -> Facts {
             devices: devices(Path::new("/dev")),
             routes: Vec::new(),
             feature_level: Some(FEATURE_LEVEL),
+            volumes: None,
         },
         kernel,
         os: os_name(),

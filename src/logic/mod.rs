@@ -17,4 +17,5 @@ pub mod raft;
 pub mod scheduler;
 pub mod store;
 pub mod template;
+pub mod volumes;
 pub mod worker;

@@ -79,6 +79,12 @@ pub fn expand(text: &str, context: Option<&Context<'_>>) -> Result<String, Templ
     if out.len() > EXPANDED_BYTES_MAX { Err(TemplateError::Long) } else { Ok(out) }
 }
 
+/// The text of each action in a template, without spaces and trim markers.
+pub fn actions(text: &str) -> impl Iterator<Item = &str> {
+    let actions = text.split("{{").skip(1).filter_map(|rest| rest.split_once("}}"));
+    actions.map(|(action, _)| action.trim_matches(|c: char| c == '-' || c.is_whitespace()))
+}
+
 fn value(action: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
     if action.is_empty() {
         return Err(TemplateError::Empty);

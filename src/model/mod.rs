@@ -32,4 +32,5 @@ pub mod unlock_key;
 pub mod v1;
 pub mod v2;
 pub mod validity;
+pub mod volume;
 pub mod wire;

@@ -7,6 +7,7 @@ use super::object::Meta;
 use super::resource::Generic;
 use super::schema::{Advisory, BASE_LEVEL};
 use super::service::Labels;
+use super::volume::NodeVolume;
 use crate::base::id::NodeId;
 
 /// Device paths that a node tells of; those that come after them in order are left out.
@@ -119,6 +120,10 @@ pub struct NodeDescription {
     /// the cluster is at level 1.
     #[serde(with = "Advisory::<2>")]
     pub feature_level: Option<u32>,
+    /// Its named volumes, sorted by name; at most [`super::volume::NODE_VOLUMES_MAX`]. `None` if the
+    /// node has not reported them.
+    #[serde(with = "Advisory::<2>")]
+    pub volumes: Option<Vec<NodeVolume>>,
 }
 
 /// Operating system and processor in Docker's words.

@@ -307,13 +307,16 @@ pub struct Mount {
     /// The node creates the source of a bind mount as a directory if it is missing.
     #[serde(with = "Since::<2>")]
     pub create_source: bool,
+    /// Options of the local driver (`type`, `device`, `o`) for a volume that this mount creates.
+    #[serde(with = "Since::<2>")]
+    pub driver_options: Labels,
 }
 
 impl Mount {
     /// A mount with default options.
     #[must_use]
     pub const fn new(target: String, read_only: bool, kind: MountKind) -> Self {
-        Self { target, read_only, kind, create_source: false }
+        Self { target, read_only, kind, create_source: false, driver_options: Labels::new() }
     }
 }
 

@@ -103,6 +103,8 @@ impl Kind {
     pub const AUTOLOCK: Self = Self(204);
     /// How often workers are to report.
     pub const DISPATCHER: Self = Self(205);
+    /// The nodes that hold a volume.
+    pub const VOLUME_RECORD: Self = Self(207);
     // 256–: frames between nodes (`model::peer`).
     /// Begins a connection.
     pub const PEER_HELLO: Self = Self(256);

@@ -394,6 +394,7 @@ mod tests {
         let volumes = Volumes::open(root.clone()).unwrap();
         let mount = |name: &str, target: &str| Mount {
             create_source: false,
+            driver_options: Default::default(),
             target: target.to_owned(),
             read_only: false,
             kind: MountKind::Volume {

@@ -94,6 +94,7 @@ impl Manager {
             Command::RemoveNetwork { id } => self.remove_network(now, request, id),
             Command::Transfer { to } => self.transfer(now, to, out),
             Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
+            Command::ReleaseVolume(name) => self.release_volume(now, request, &name),
             Command::Read => Ok(None),
         };
         match asked {
@@ -343,6 +344,7 @@ impl Manager {
             secrets: store.secrets().cloned().collect(),
             configs: store.configs().cloned().collect(),
             tasks: store.tasks().map(|task| self.lead.reports.newest(task)).collect(),
+            volumes: store.volumes().collect(),
         }
     }
 }

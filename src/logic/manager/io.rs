@@ -4,7 +4,7 @@
 //! back by the machine itself: a [`Output::Reply`] to a write leaves it only after a majority has
 //! the entry on disk, a vote only after it is on this one's. The caller holds nothing back.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,7 @@ use crate::model::schema::Since;
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
+use crate::model::volume::VolumeRecord;
 
 /// What the manager is told.
 #[derive(Clone, Debug)]
@@ -381,6 +382,8 @@ pub enum Command {
     },
     /// Raises the cluster to this feature level, which ends the rollback window.
     FinalizeUpgrade(#[serde(serialize_with = "Since::<2>::variant")] u32),
+    /// Forgets where the data of the named volume is, so that its tasks may start elsewhere.
+    ReleaseVolume(#[serde(serialize_with = "Since::<2>::variant")] String),
 }
 
 /// A secret or config to be made.
@@ -444,6 +447,8 @@ pub struct View {
     pub configs: Vec<Arc<payload::Config>>,
     /// Tasks, statuses that are not yet logged included.
     pub tasks: Vec<Arc<Task>>,
+    /// Where the data of each claimed volume is, by the volume's name.
+    pub volumes: BTreeMap<String, VolumeRecord>,
 }
 
 /// Swarm's words for a cluster that cannot decide.

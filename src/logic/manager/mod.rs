@@ -45,6 +45,7 @@ mod report;
 mod tend;
 #[cfg(test)]
 mod tests;
+mod volumes;
 pub mod wire;
 #[cfg(test)]
 mod wire_tests;

@@ -22,6 +22,7 @@ use crate::model::node::{Node, Role};
 use crate::model::object::Object;
 use crate::model::sample;
 use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::model::volume::NodeVolume;
 use crate::model::wire::WireError;
 
 /// The text of a golden file: one line of name and hex digits for each message.
@@ -113,18 +114,20 @@ fn commands() -> Vec<Command> {
 }
 
 fn level_2_commands() -> Vec<Command> {
-    vec![Command::FinalizeUpgrade(2)]
+    vec![Command::FinalizeUpgrade(2), Command::ReleaseVolume("data".to_owned())]
 }
 
 fn level_2_task() -> Task {
     let mut task = sample::task();
     task.spec.container.mounts[0].create_source = true;
+    task.spec.container.mounts[1].driver_options.insert("type".to_owned(), "nfs".to_owned());
     task
 }
 
 fn level_2_node() -> Node {
     let mut node = sample::node();
     node.description.feature_level = Some(2);
+    node.description.volumes = Some(vec![NodeVolume { name: "data".to_owned(), local: true }]);
     node
 }
 

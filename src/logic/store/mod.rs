@@ -40,6 +40,7 @@ use crate::model::payload::{Config, Secret};
 use crate::model::resource::Resource;
 use crate::model::service::Service;
 use crate::model::task::Task;
+use crate::model::volume::{self, VolumeRecord};
 
 /// Requests whose answer is kept; an older one that is retried is taken for a new one.
 pub const REQUESTS_KEPT_MAX: usize = 4_096;
@@ -267,6 +268,19 @@ impl Store {
     /// All resources in id order.
     pub fn resources(&self) -> impl Iterator<Item = &Arc<Resource>> {
         self.resources.values()
+    }
+
+    /// Where the data of a named volume is. The record is empty if no service has claimed it.
+    #[must_use]
+    pub fn volume(&self, name: &str) -> VolumeRecord {
+        let resource = self.resource_named(volume::RESOURCE_KIND, name);
+        resource.and_then(|it| VolumeRecord::decode(&it.payload).ok()).unwrap_or_default()
+    }
+
+    /// All claimed volumes with their names.
+    pub fn volumes(&self) -> impl Iterator<Item = (String, VolumeRecord)> {
+        let resources = self.resources().filter(|it| it.kind == volume::RESOURCE_KIND);
+        resources.filter_map(|it| Some((it.name.clone(), VolumeRecord::decode(&it.payload).ok()?)))
     }
 
     /// Who holds an address.

@@ -1,0 +1,107 @@
+//! Named volumes as the cluster knows them: their options, and the nodes that hold their data.
+
+use serde::{Deserialize, Serialize};
+
+use super::service::Labels;
+use super::wire::{self, Kind, WireError};
+use crate::base::id::{NodeId, TaskId};
+
+/// With the value `false`, this volume label of a mount lets the task move without its data.
+pub const LABEL_PINNED: &str = "skep.pinned";
+
+/// With the value `true`, this volume label of a mount lets two tasks of a slot write at once.
+pub const LABEL_SHAREABLE: &str = "skep.shareable";
+
+/// The kind of the store resources that hold a [`VolumeRecord`]. Their name is the volume's.
+pub const RESOURCE_KIND: &str = "volume";
+
+/// The most named volumes that a node reports. Those that sort after them are left out.
+pub const NODE_VOLUMES_MAX: usize = 512;
+
+/// The most claims on one volume. Those of removed services are dropped first.
+pub const CLAIMS_MAX: usize = 256;
+
+const RECORD_BYTES_MAX: usize = 256 << 10;
+const VERSION: u16 = 1;
+
+/// File system types whose data is remote or volatile.
+const NON_LOCAL_TYPES: [&str; 9] =
+    ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p", "tmpfs", "ramfs"];
+
+/// Whether a volume with these local-driver options keeps its data on its node.
+#[must_use]
+pub fn is_node_local(driver_options: &Labels) -> bool {
+    driver_options.get("type").is_none_or(|kind| !NON_LOCAL_TYPES.contains(&kind.as_str()))
+}
+
+/// A named volume that exists on a node, as the node reports it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeVolume {
+    /// The volume's name.
+    pub name: String,
+    /// The result of [`is_node_local`] for its options.
+    pub local: bool,
+}
+
+/// Where the data of a volume name is. It outlives tasks and services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeRecord {
+    /// At most one for each service name, oldest first. They name different nodes only where
+    /// constraints placed the services apart.
+    pub claims: Vec<Claim>,
+}
+
+/// One service keeps its data in the volume on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The service's name, which a recreated service shares with its predecessor.
+    pub service: String,
+    /// The node that holds the data.
+    pub node: NodeId,
+    /// That node's name, for messages after the node was removed.
+    pub node_name: String,
+    /// The task that made the claim, until it starts. If it is rejected, no data was written and
+    /// the claim is dropped.
+    pub provisional: Option<TaskId>,
+}
+
+impl VolumeRecord {
+    /// The payload of the store resource.
+    ///
+    /// # Errors
+    /// When the record is too large.
+    pub fn encode(&self) -> Result<Vec<u8>, WireError> {
+        wire::encode(Kind::VOLUME_RECORD, VERSION, self, RECORD_BYTES_MAX)
+    }
+
+    /// Reads the payload of a store resource.
+    ///
+    /// # Errors
+    /// When the payload is malformed or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        let (frame, _rest) = wire::split(bytes, RECORD_BYTES_MAX)?;
+        frame.decode(Kind::VOLUME_RECORD, VERSION)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_golden_bytes() {
+        let claim = |service: &str, provisional| Claim {
+            service: service.to_owned(),
+            node: NodeId::new(2),
+            node_name: "pi2".to_owned(),
+            provisional,
+        };
+        let claims = vec![claim("db", None), claim("backup", Some(TaskId::new(7)))];
+        let record = VolumeRecord { claims };
+        let bytes = record.encode().unwrap();
+        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        expect_test::expect_file!["../../tests/data/wire/volume-record-1.hex"]
+            .assert_eq(&format!("{text}\n"));
+        assert_eq!(VolumeRecord::decode(&bytes), Ok(record));
+    }
+}
