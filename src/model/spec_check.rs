@@ -11,9 +11,10 @@ use super::hop;
 use super::image_ref::Reference;
 use super::route::{LISTENERS_MAX, Source};
 use super::service::{
-    EndpointMode, Mode, MountKind, Port, Protocol, PublishMode, RestartPolicy, ServiceSpec,
+    EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode, RestartPolicy, ServiceSpec,
     TaskSpec,
 };
+use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 /// Smallest CPU limit or reservation: 0.001 of a CPU.
 pub const NANO_CPUS_MIN: u64 = 1_000_000;
@@ -80,6 +81,16 @@ impl ServiceSpec {
         check_host_network(&self)?;
         Ok(ValidSpec(self))
     }
+
+    /// Validates a specification from a client. The additional rules are newer than the first
+    /// release, whose specifications must still decode, so [`validate`](Self::validate) omits them.
+    ///
+    /// # Errors
+    /// With the first rule that is broken.
+    pub fn validate_request(self) -> Result<ValidSpec, BadSpec> {
+        self.task.container.mounts.iter().try_for_each(check_volume)?;
+        self.validate()
+    }
 }
 
 fn refuse<T>(text: impl Into<String>) -> Result<T, BadSpec> {
@@ -125,6 +136,19 @@ fn check_task(task: &TaskSpec) -> Result<(), BadSpec> {
     }
     check_resources(task)?;
     check_restart(&task.restart)
+}
+
+fn check_volume(mount: &Mount) -> Result<(), BadSpec> {
+    let MountKind::Volume { labels, .. } = &mount.kind else { return Ok(()) };
+    for label in [LABEL_PINNED, LABEL_SHAREABLE] {
+        if let Some(value) = labels.get(label).filter(|it| *it != "true" && *it != "false") {
+            return refuse(format!(
+                "invalid mount config for type \"volume\": label {label} must be \"true\" or \
+                 \"false\", not {value:?}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn check_resources(task: &TaskSpec) -> Result<(), BadSpec> {

@@ -44,7 +44,7 @@ pub fn parse(spec: json::ServiceSpec, networks: &[Arc<Network>]) -> Result<Valid
         rollback: spec.rollback_config.map(|config| update(&config, "rollback")).transpose()?,
         endpoint: endpoint(spec.endpoint_spec.unwrap_or_default())?,
     };
-    parsed.validate().map_err(|bad| invalid(bad.to_string()))
+    parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
 }
 
 /// 400 in the words of swarm's own checks.

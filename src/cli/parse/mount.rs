@@ -3,10 +3,18 @@
 use super::{csv, value};
 use crate::model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
 use crate::model::engine::{Driver, Labels};
+use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 /// Keys that are true when they stand alone.
-const FLAGS: [&str; 5] =
-    ["readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-src"];
+const FLAGS: [&str; 7] = [
+    "readonly",
+    "ro",
+    "volume-nocopy",
+    "volume-pinned",
+    "volume-shareable",
+    "bind-nonrecursive",
+    "bind-create-src",
+];
 
 /// One mount; the type is `volume` where it is not said.
 pub fn parse(text: &str) -> Result<Mount, String> {
@@ -72,6 +80,8 @@ fn set(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String> {
         "volume-subpath" => value.clone_into(&mut volume(mount).subpath),
         "volume-nocopy" => volume(mount).no_copy = flag()?,
         "volume-label" => insert(&mut volume(mount).labels, value),
+        "volume-pinned" => set_label(mount, LABEL_PINNED, flag()?),
+        "volume-shareable" => set_label(mount, LABEL_SHAREABLE, flag()?),
         "volume-driver" => value.clone_into(&mut driver(mount).name),
         "volume-opt" => insert(&mut driver(mount).options, value),
         "tmpfs-size" => tmpfs(mount).size_bytes = value::bytes(value).map_err(|_why| bad())?,
@@ -89,6 +99,11 @@ fn bind(mount: &mut Mount) -> &mut BindOptions {
 
 fn volume(mount: &mut Mount) -> &mut VolumeOptions {
     mount.volume_options.get_or_insert_default()
+}
+
+/// skep's own options are volume labels, which Docker's clients preserve in an update.
+fn set_label(mount: &mut Mount, label: &str, value: bool) {
+    volume(mount).labels.insert(label.to_owned(), value.to_string());
 }
 
 fn driver(mount: &mut Mount) -> &mut Driver {
@@ -163,6 +178,10 @@ mod tests {
                 r#"{"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":1048576,"Mode":1016}}"#,
             ),
             (
+                "src=v,dst=/v,volume-pinned=0,volume-shareable",
+                r#"{"Type":"volume","Source":"v","Target":"/v","VolumeOptions":{"Labels":{"skep.pinned":"false","skep.shareable":"true"}}}"#,
+            ),
+            (
                 "source=v,target=/v,volume-nocopy,volume-label=a=b,\"volume-opt=o=x,y\"",
                 r#"{"Type":"volume","Source":"v","Target":"/v","VolumeOptions":{"NoCopy":true,"Labels":{"a":"b"},"DriverConfig":{"Options":{"o":"x,y"}}}}"#,
             ),
@@ -180,6 +199,7 @@ mod tests {
             ("type=tmpfs,src=/x", "target is required"),
             ("type=bind,target=", "invalid value for 'target': value is empty"),
             ("target=/a, ro", "invalid option ' ro' in ' ro': option should not have whitespace"),
+            ("target=/a,volume-pinned=no", "invalid value for volume-pinned: no"),
             ("target=/a,ro=x", "invalid value for ro: x"),
             (
                 "type=bind,target=/a,tmpfs-size=1",
