@@ -12,6 +12,7 @@ use std::sync::mpsc::SyncSender;
 use async_channel::Receiver;
 
 use super::brain::{Events, reply};
+use super::facts;
 use super::handle::{Event, Failure};
 use super::lanes::{Absent, Begin, Kind, Lanes};
 use super::steps::{Performed, Steps, Work};
@@ -62,8 +63,8 @@ impl Acts {
         }
     }
 
-    pub(super) fn description(&self) -> &NodeDescription {
-        self.steps.description()
+    pub(super) fn current_description(&self) -> NodeDescription {
+        facts::as_of_now(self.steps.description(), &self.steps.runtime)
     }
 
     /// Remembers who is to be told when everything is removed.

@@ -13,7 +13,6 @@ use async_channel::{Receiver, Sender};
 use super::acts::Acts;
 use super::asking::Waiting;
 use super::beginning::Beginner;
-use super::facts;
 use super::following::Own;
 use super::gossiping::Gossiping;
 use super::handle::{Event, Failure, Shared, SwarmState};
@@ -172,7 +171,7 @@ impl Brain {
     /// Runs until the daemon stops or the node leaves. Gives the node back, whose threads the
     /// caller ends.
     pub(super) async fn run(mut self, events: &Receiver<Event>) -> (Node, Ended) {
-        let description = facts::as_of_now(self.node.acts.description());
+        let description = self.node.acts.current_description();
         // Who joined a cluster waits to be told of it.
         let founds = self.own.managers.is_empty();
         if let Some(seat) =

@@ -108,7 +108,10 @@ fn make(
     host: &Host,
     request: &InitRequest,
 ) -> Result<(Identity, Option<(Vault, UnlockKey)>), Failure> {
-    check_pools(&request.founding, &facts::as_of_now(&host.facts.description).routes)?;
+    check_pools(
+        &request.founding,
+        &facts::as_of_now(&host.facts.description, &host.runtime).routes,
+    )?;
     let key = request.autolock.then(new_key).transpose()?;
     let made = host.make_identity(request)?;
     let locked = key.map(|key| {

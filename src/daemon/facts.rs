@@ -15,15 +15,23 @@ use crate::base::chain;
 use crate::host::device_events::is_meant;
 use crate::host::images;
 use crate::host::net::reached;
+use crate::host::runtime::Runtime;
 use crate::logic::manager::wire::DESCRIPTION_BYTES_MAX;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{DEVICES_MAX, NodeDescription, Platform};
+use crate::model::volume::{NODE_VOLUMES_MAX, NodeVolume};
 
 /// How far below `/dev` devices are looked for: `/dev/bus/usb/001/002`.
 const DEVICE_DEPTH_MAX: usize = 4;
 
 /// Bytes of their paths that a node tells of: the leader refuses one that says too much of itself.
 const DEVICES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX / 2;
+
+/// The most bytes that volumes take in a description.
+const VOLUMES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX * 3 / 8;
+
+/// The encoded size of a volume without its name: the name's length and a flag.
+const VOLUME_HEAD_BYTES: usize = 3;
 
 /// What a path takes in a message besides its letters.
 const PATH_HEAD_BYTES: usize = 2;
@@ -75,13 +83,33 @@ pub(super) fn read(options: &Options, runc: &str) -> Facts {
     }
 }
 
-/// What a node says of itself, with the routes and devices that it has by now.
-pub(super) fn as_of_now(description: &NodeDescription) -> NodeDescription {
+/// The node's description with its current routes, devices and volumes.
+pub(super) fn as_of_now(description: &NodeDescription, runtime: &Runtime) -> NodeDescription {
     let routes = reached().unwrap_or_else(|err| {
         log::warn!("cannot tell what this machine reaches by itself: {}", chain::text(&err));
         description.routes.clone()
     });
-    NodeDescription { routes, devices: devices(Path::new("/dev")), ..description.clone() }
+    let volumes = bounded_volumes(runtime.volumes().index().named());
+    NodeDescription { routes, devices: devices(Path::new("/dev")), volumes, ..description.clone() }
+}
+
+/// The first [`NODE_VOLUMES_MAX`] volumes. Returns `None` if their names are too long, because a
+/// manager would take a shorter list for complete.
+fn bounded_volumes(mut volumes: Vec<NodeVolume>) -> Option<Vec<NodeVolume>> {
+    static WARNED: Once = Once::new();
+    let count = volumes.len();
+    volumes.truncate(NODE_VOLUMES_MAX);
+    let bytes: usize = volumes.iter().map(|volume| volume.name.len() + VOLUME_HEAD_BYTES).sum();
+    let fits = bytes <= VOLUMES_BYTES_MAX;
+    if !fits || count > NODE_VOLUMES_MAX {
+        WARNED.call_once(|| {
+            log::warn!(
+                "cannot report all {count} named volumes of this node to the managers: remove \
+                 unused ones with 'skep volume prune --all'"
+            );
+        });
+    }
+    fits.then_some(volumes)
 }
 
 /// Devices by their paths, and the folders that hold some.
@@ -225,6 +253,16 @@ mod tests {
         assert_eq!(kept.len() + left.len(), 399);
         let description = NodeDescription { devices: kept, ..NodeDescription::default() };
         assert!(wire::encode_description(&description, FEATURE_LEVEL).is_ok());
+    }
+
+    #[test]
+    fn the_volume_list_is_bounded() {
+        let volumes = |count: usize, width: usize| -> Vec<NodeVolume> {
+            (0..count).map(|n| NodeVolume { name: format!("{n:0width$}"), local: true }).collect()
+        };
+        assert_eq!(bounded_volumes(Vec::new()), Some(Vec::new()));
+        assert_eq!(bounded_volumes(volumes(600, 40)), Some(volumes(NODE_VOLUMES_MAX, 40)));
+        assert_eq!(bounded_volumes(volumes(200, 250)), None);
     }
 
     #[test]

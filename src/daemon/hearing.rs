@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::brain::Brain;
-use super::facts;
 use super::handle::{Failure, Tokens};
 use super::links::Heard;
 use super::rotating::NOT_READY;
@@ -78,7 +77,7 @@ impl Brain {
     /// The leader is to know which networks this machine reaches by itself, so that none of the swarm's is laid
     /// over them, and which devices it has.
     fn look_at_self(&mut self) {
-        let description = facts::as_of_now(self.node.acts.description());
+        let description = self.node.acts.current_description();
         if self.lead.is_none() {
             return self.node.links.describe(&description);
         }

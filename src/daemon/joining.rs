@@ -91,7 +91,7 @@ impl Host {
             availability: request.availability,
             // The manager's level is unknown. The first session sends the full description.
             description: wire::encode_description(
-                &facts::as_of_now(&self.facts.description),
+                &facts::as_of_now(&self.facts.description, &self.runtime),
                 BASE_LEVEL,
             )
             .map_err(|err| Failure::Host(err.to_string()))?,

@@ -10,7 +10,6 @@ use std::net::IpAddr;
 use super::asking::Waiter;
 use super::brain::Brain;
 use super::copies::{self, Copies};
-use super::facts;
 use super::links::Heard;
 use super::rotating::Rotation;
 use super::whereabouts::{at, call_address, host_of, reached};
@@ -118,7 +117,7 @@ impl Brain {
         self.shared.note_refusal(None);
         self.look_at_addresses();
         self.watch_nodes(now.mono);
-        let (node, description) = (self.node.id, facts::as_of_now(self.node.acts.description()));
+        let (node, description) = (self.node.id, self.node.acts.current_description());
         let feature_level = FEATURE_LEVEL;
         self.to_manager.push_back(Input::WorkerJoined { node, description, feature_level });
     }

@@ -1,4 +1,4 @@
-//! Tells the brain when addresses, routes or devices of this machine come or go.
+//! Notifies the event loop when addresses, routes, devices or volumes of this machine change.
 
 use std::future::pending;
 use std::io;
@@ -37,6 +37,16 @@ pub(super) async fn watch(shared: Arc<Shared>) {
         }
         Timer::after(SETTLE).await;
         shared.tell(Heard::Machine).await;
+    }
+}
+
+/// Reports the first change of the named volumes immediately, because the user may create a service
+/// for the volume next. Later changes are batched.
+pub(super) async fn watch_volumes(shared: Arc<Shared>) {
+    loop {
+        shared.runtime.volumes().index().changed().await;
+        shared.tell(Heard::Machine).await;
+        Timer::after(SETTLE).await;
     }
 }
 

@@ -35,6 +35,7 @@ pub(super) fn run(
     tasks.spawn(own_session::keep(Arc::clone(shared), changes));
     tasks.spawn(ask::renew_in_time(Arc::clone(shared)));
     tasks.spawn(changes::watch(Arc::clone(shared)));
+    tasks.spawn(changes::watch_volumes(Arc::clone(shared)));
     smol::future::block_on(executor.run(obey(shared, orders, &tasks)));
 }
 

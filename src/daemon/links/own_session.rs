@@ -38,7 +38,7 @@ const HOPS_MAX: usize = 4;
 
 /// What the node says of itself in a session that begins; one that is too long the leader refuses, in words.
 fn description(shared: &Shared, level: u32) -> Vec<u8> {
-    let description = facts::as_of_now(&shared.description);
+    let description = facts::as_of_now(&shared.description, &shared.runtime);
     shared.book().told = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()
 }

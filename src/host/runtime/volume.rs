@@ -7,6 +7,7 @@
 //! died left under such a name, or half-made under `.NAME`, the next one clears.
 
 mod fill;
+mod index;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::index::Index;
 use super::error::{Doing, RuntimeError, unless_absent};
 use super::mounts::clean;
 use super::overlay::make_dir;
@@ -50,6 +52,7 @@ pub struct Volumes {
     lock: Mutex<()>,
     /// The number of the next folder that is removed.
     gone: AtomicU64,
+    index: Index,
 }
 
 /// One volume.
@@ -127,9 +130,17 @@ pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
 impl Volumes {
     pub(super) fn open(root: PathBuf) -> Result<Self, RuntimeError> {
         make_dir(&root, 0o711)?;
-        let volumes = Self { root, lock: Mutex::new(()), gone: AtomicU64::new(0) };
+        let volumes =
+            Self { root, lock: Mutex::new(()), gone: AtomicU64::new(0), index: Index::new() };
         volumes.clear_leftovers()?;
+        volumes.index.load(volumes.list()?.into_iter().map(|volume| (volume.name, true)));
         Ok(volumes)
+    }
+
+    /// The named volumes, for the node's description.
+    #[must_use]
+    pub const fn index(&self) -> &Index {
+        &self.index
     }
 
     /// Clears what an earlier daemon was making or removing when it died, on a thread that ends
@@ -243,6 +254,8 @@ impl Volumes {
         let folder = self.root.join(name);
         let data = folder.join(DATA);
         if data.is_dir() {
+            // The directory may have been restored from a backup while the daemon was running.
+            self.index.insert(name, true);
             drop(guard);
             fill::finish(&folder)?;
             return Ok(data);
@@ -261,6 +274,7 @@ impl Volumes {
         let about = About { labels: labels.clone(), created_us: wall(SystemTime::now()).0 };
         about.write(&early)?;
         std::fs::rename(&early, &folder).doing("make the volume", &folder)?;
+        self.index.insert(name, true);
         drop(guard);
         Ok(data)
     }
@@ -301,6 +315,7 @@ impl Volumes {
     /// The folder vanishes at once; its content goes after that, and holds up no other volume.
     fn remove_folder(&self, name: &str, guard: MutexGuard<'_, ()>) -> Result<(), RuntimeError> {
         let aside = self.put_aside(&self.root.join(name))?;
+        self.index.remove(name);
         drop(guard);
         hit(Point::ContainerVolumeAside);
         remove_tree(&aside)

@@ -1,0 +1,102 @@
+//! The named volumes of a node, kept in memory so that the event loop can report them without
+//! reading the disk.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use async_channel::{Receiver, Sender};
+
+use crate::model::volume::NodeVolume;
+
+/// The names of all volumes that are not anonymous.
+#[derive(Debug)]
+pub struct Index {
+    /// Whether each volume keeps its data on this node.
+    local: Mutex<BTreeMap<String, bool>>,
+    /// Holds one notification, which stands for all changes since the last one was received.
+    changes: (Sender<()>, Receiver<()>),
+}
+
+impl Index {
+    pub(super) fn new() -> Self {
+        Self { local: Mutex::default(), changes: async_channel::bounded(1) }
+    }
+
+    /// The named volumes, sorted by name.
+    #[must_use]
+    pub fn named(&self) -> Vec<NodeVolume> {
+        let all = self.lock();
+        all.iter().map(|(name, local)| NodeVolume { name: name.clone(), local: *local }).collect()
+    }
+
+    /// Waits until a named volume is created or removed. Supports one waiter.
+    pub async fn changed(&self) {
+        let received = self.changes.1.recv().await;
+        debug_assert!(received.is_ok(), "the index owns the sender");
+    }
+
+    /// Adds the volumes that exist at startup, without a notification.
+    pub(super) fn load(&self, volumes: impl Iterator<Item = (String, bool)>) {
+        self.lock().extend(volumes.filter(|(name, _)| !is_anonymous(name)));
+    }
+
+    pub(super) fn insert(&self, name: &str, local: bool) {
+        if !is_anonymous(name) && self.lock().insert(name.to_owned(), local) != Some(local) {
+            self.notify();
+        }
+    }
+
+    pub(super) fn remove(&self, name: &str) {
+        if self.lock().remove(name).is_some() {
+            self.notify();
+        }
+    }
+
+    fn notify(&self) {
+        let sent = self.changes.0.force_send(());
+        debug_assert!(sent.is_ok(), "the index owns the receiver");
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, bool>> {
+        self.local.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+#[cfg(test)]
+mod tests {
+    use smol::future::{block_on, poll_once};
+
+    use crate::base::id::TaskId;
+    use crate::host::runtime::volume::Volumes;
+    use crate::model::service::Labels;
+
+    #[test]
+    fn named_volumes_are_listed_and_their_changes_notify() {
+        let root = std::env::temp_dir().join(format!("skep-volume-index-{}", std::process::id()));
+        let names = |volumes: &Volumes| -> Vec<String> {
+            volumes.index().named().into_iter().map(|volume| volume.name).collect()
+        };
+        let notified = |volumes: &Volumes| block_on(poll_once(volumes.index().changed())).is_some();
+        let volumes = Volumes::open(root.clone()).unwrap();
+        volumes.ensure(&Volumes::anonymous_name(TaskId::new(7), "/x"), &Labels::new()).unwrap();
+        assert!(!notified(&volumes));
+        for name in ["db", "cache"] {
+            volumes.ensure(name, &Labels::new()).unwrap();
+        }
+        assert!(notified(&volumes));
+        volumes.ensure("db", &Labels::new()).unwrap();
+        assert!(!notified(&volumes));
+
+        let volumes = Volumes::open(root.clone()).unwrap();
+        assert_eq!(names(&volumes), ["cache", "db"]);
+        assert!(!notified(&volumes));
+        volumes.remove("cache", || Ok(Vec::new())).unwrap();
+        assert!(notified(&volumes));
+        assert_eq!(names(&volumes), ["db"]);
+        std::fs::remove_dir_all(root).unwrap();
+    }
+}
