@@ -124,6 +124,12 @@ pub trait Engine: Send + Sync {
     /// When that cannot be told.
     fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError>;
 
+    /// On a worker: asks a manager which of these volumes services refer to.
+    ///
+    /// # Errors
+    /// When no manager responds, or it runs an older release.
+    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure>;
+
     /// Makes a volume, or finds the one that has the name.
     ///
     /// # Errors
@@ -252,6 +258,10 @@ impl Engine for Handle {
 
     fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError> {
         Ok(self.runtime().unused_volumes()?)
+    }
+
+    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+        Self::query_volumes(self, names)
     }
 
     fn volume_create(&self, name: &str, labels: &Labels) -> Result<Volume, ApiError> {

@@ -103,6 +103,10 @@ pub enum Route<'a> {
     Volume(&'a str),
     /// `DELETE /volumes/{name}`
     VolumeRemove(&'a str),
+    /// `GET /skep/volumes`, which Docker does not have
+    ClusterVolumes,
+    /// `/skep/volumes/{name}/release`, which Docker does not have
+    VolumeRelease(&'a str),
     /// Docker has it, this program does not.
     Unimplemented,
     /// Nobody knows it.
@@ -169,6 +173,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("tasks", "") => Route::Tasks,
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,
+        ("skep", "volumes") => Route::ClusterVolumes,
         ("images", "json") => Route::Images,
         ("nodes", id) => Route::Node(id),
         ("networks", id) => Route::Network(id),
@@ -202,6 +207,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("networks", "prune") => Route::NetworksPrune,
         ("volumes", "create") => Route::VolumeCreate,
         ("volumes", "prune") => Route::VolumesPrune,
+        ("skep", rest) => Route::VolumeRelease(inner(rest.strip_prefix("volumes/")?, "release")?),
         ("services", rest) => Route::ServiceUpdate(inner(rest, "update")?),
         ("nodes", rest) => Route::NodeUpdate(inner(rest, "update")?),
         ("containers", rest) => Route::ExecCreate(inner(rest, "exec")?),
@@ -252,6 +258,9 @@ mod tests {
             ("POST", "/services/create", Route::ServiceCreate),
             ("POST", "/skep/shutdown", Route::Shutdown),
             ("GET", "/skep/shutdown", Route::NotFound),
+            ("GET", "/skep/volumes", Route::ClusterVolumes),
+            ("POST", "/skep/volumes/data/release", Route::VolumeRelease("data")),
+            ("POST", "/skep/volumes//release", Route::NotFound),
             ("GET", "/swarm/unlockkey", Route::SwarmUnlockKey),
             ("POST", "/swarm/unlock", Route::SwarmUnlock),
             ("POST", "/services/web/update", Route::ServiceUpdate("web")),

@@ -4,7 +4,7 @@ use std::fmt::{self, Write};
 
 use super::args::node::{Inspect, Ls, NodeCommand, Ps, Rm, Update};
 use super::client::{encode, on_the_newest};
-use super::context::Context;
+use super::context::{Context, error_line};
 use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row};
 use super::query::{Filters, node_reference, title};
@@ -12,7 +12,7 @@ use super::table::natural;
 use super::tasks::{self, Names};
 use crate::base::units::{bytes_size, format_cpus};
 use crate::cli::age;
-use crate::model::engine::node::{Node, NodeSpec};
+use crate::model::engine::node::{Node, NodeSpec, NodeWarnings};
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::engine::system::{Info, SwarmInfo};
 use crate::model::engine::task::Task;
@@ -61,8 +61,15 @@ fn change(
             return Ok(Some(node.id));
         }
         let path = format!("/nodes/{}/update?version={}", encode(&node.id), node.version.index);
-        ctx.client.post(&path, &spec).map(|_| None)
+        print_warnings(&ctx.client.post(&path, &spec)?)?;
+        Ok(None)
     })
+}
+
+/// Prints the warnings in the response to an update or a removal, which is empty without any.
+fn print_warnings(response: &str) -> Result<(), CliError> {
+    let response: NodeWarnings = serde_json::from_str(response).unwrap_or_default();
+    response.warnings.iter().try_for_each(|warning| error_line(warning))
 }
 
 fn set_role(nodes: &[String], role: &str, ctx: &mut Context) -> Result<(), CliError> {
@@ -85,7 +92,10 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     for name in &args.nodes {
         let id = node_reference(&ctx.client, name)?;
         match ctx.client.delete(&format!("/nodes/{}?force={}", encode(&id), u8::from(args.force))) {
-            Ok(_) => ctx.line(name)?,
+            Ok(response) => {
+                print_warnings(&response)?;
+                ctx.line(name)?;
+            }
             Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
             Err(error) => return Err(error),
         }

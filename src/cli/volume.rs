@@ -1,15 +1,18 @@
 //! `volume …`.
 
-use super::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
+use super::args::volume::{Create, Inspect, Ls, Prune, Release, Rm, VolumeCommand};
 use super::client::encode;
 use super::context::{Context, confirmed};
 use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row, with_labels};
-use super::query::Filters;
+use super::query::{Filters, title};
 use super::service::create::labels;
+use super::service::update::warn;
 use super::table::natural;
 use crate::base::units::human_size;
-use crate::model::engine::volume::{Volume, VolumeCreate, VolumeList, VolumesPruneReport};
+use crate::model::engine::volume::{
+    ClusterVolume, ClusterVolumeList, Volume, VolumeCreate, VolumeList, VolumesPruneReport,
+};
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.Driver}}\t{{.Name}}",
@@ -25,13 +28,28 @@ const LISTING: Listing<'_> = Listing {
     ],
 };
 
+const CLUSTER_LISTING: Listing<'_> = Listing {
+    table: "{{.Name}}\t{{.Node}}\t{{.NodeState}}\t{{.Claimed}}\t{{.Services}}",
+    quiet: "{{.Name}}",
+    headings: &[
+        ("Name", "VOLUME NAME"),
+        ("Node", "NODE"),
+        ("NodeID", "NODE ID"),
+        ("NodeState", "NODE STATE"),
+        ("Claimed", "CLAIMED"),
+        ("Services", "SERVICES"),
+    ],
+};
+
 /// Runs one command.
 pub fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create(args) => create(args, ctx),
         VolumeCommand::Inspect(args) => inspect(&args, ctx),
+        VolumeCommand::Ls(args) if args.cluster => list_cluster(&args, ctx),
         VolumeCommand::Ls(args) => list(&args, ctx),
         VolumeCommand::Prune(args) => prune(&args, ctx),
+        VolumeCommand::Release(args) => release(&args, ctx),
         VolumeCommand::Rm(args) => remove(&args, ctx),
     }
 }
@@ -56,6 +74,7 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
 
 fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let found: VolumeList = ctx.client.get(&Filters::new(&args.filter).on("/volumes")?)?;
+    warn(ctx, &found.warnings)?;
     let mut volumes = found.volumes;
     volumes.sort_by(|a, b| natural(&a.name, &b.name));
     let rows: Vec<Row> = volumes.iter().map(line).collect();
@@ -73,10 +92,59 @@ fn line(volume: &Volume) -> Row {
     with_labels(line, &volume.labels)
 }
 
+fn list_cluster(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
+    let found: ClusterVolumeList =
+        ctx.client.get(&Filters::new(&args.filter).on("/skep/volumes")?)?;
+    warn(ctx, &found.warnings)?;
+    let mut volumes = found.volumes;
+    volumes.sort_by(|a, b| natural(&a.name, &b.name).then(natural(&a.node_name, &b.node_name)));
+    if args.quiet {
+        volumes.dedup_by(|a, b| a.name == b.name);
+    }
+    let rows: Vec<Row> = volumes.iter().map(cluster_line).collect();
+    ctx.print(&CLUSTER_LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+}
+
+fn cluster_line(volume: &ClusterVolume) -> Row {
+    row([
+        ("Name", volume.name.clone()),
+        ("Node", volume.node_name.clone()),
+        ("NodeID", volume.node_id.clone()),
+        ("NodeState", title(&volume.node_state)),
+        ("Claimed", if volume.claimed { "yes" } else { "no" }.to_owned()),
+        ("Services", volume.services.join(",")),
+    ])
+}
+
+fn release(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
+    let name = &args.volume;
+    let claimed = Filters::default().with("claimed", "true").on("/skep/volumes")?;
+    let found: ClusterVolumeList = ctx.client.get(&claimed)?;
+    let copies = found.volumes.iter().filter(|volume| volume.name == *name);
+    let nodes: Vec<_> = copies.map(|copy| copy.node_name.as_str()).collect();
+    if nodes.is_empty() {
+        return Err(plain(format!(
+            "no service has claimed a volume {name:?}: 'skep volume ls --cluster' lists the claims"
+        )));
+    }
+    let warning = format!(
+        "WARNING! The data of volume {name:?} stays behind on {}. Its services may then start on \
+         another node, with an empty volume.",
+        nodes.join(", ")
+    );
+    if args.force {
+        ctx.error(&warning)?;
+    } else if !confirmed(ctx, &warning)? {
+        return Err(plain(format!("volume {name:?} was not released")));
+    }
+    ctx.client.post_empty(&format!("/skep/volumes/{}/release", encode(name)))?;
+    ctx.line(name)
+}
+
 fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     let what = if args.all { "all" } else { "anonymous" };
     let warning = format!(
-        "WARNING! This will remove {what} local volumes not used by at least one container."
+        "WARNING! This will remove {what} local volumes not used by a container or a service."
     );
     if !args.force && !confirmed(ctx, &warning)? {
         return Ok(());

@@ -304,6 +304,7 @@ impl Brain {
             Event::Gossip => self.gossip_changed(),
             Event::Logs { node, asked, said } => self.ask_logs(node, asked, said),
             Event::Exec { node, work } => self.exec(node, work),
+            Event::Volumes(query) => self.node.links.query_volumes(query),
             // Its containers have their time; whoever is in a hurry sends a second signal.
             Event::Stop if self.goes_down => {}
             Event::Stop if self.leaves => self.node.acts.stop_after_leaving(),

@@ -4,6 +4,7 @@
 //! brain answered or the deadline passed. The channel to the brain is bounded; a full one is
 //! waited for within the same deadline.
 
+use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::logic::raft::io::Ticket;
 
 use super::execs::{self, ExecLine, ExecWork};
 use super::lanes::Absent;
-use super::links::Heard;
+use super::links::{Heard, VolumeQuery};
 use super::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs, Said};
 use super::records;
 pub use super::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
@@ -108,6 +109,8 @@ pub(super) enum Event {
     Logs { node: NodeId, asked: AskedLogs, said: Sender<Said> },
     /// Run a process in a container of a node.
     Exec { node: NodeId, work: Box<ExecWork> },
+    /// Ask a manager which volumes of this worker services refer to.
+    Volumes(VolumeQuery),
     /// The machine goes down: say so, and stop what runs.
     GoDown { answer: SyncSender<Result<(), Failure>> },
     /// Every write through this one is durable.
@@ -446,6 +449,14 @@ impl Handle {
     pub fn own_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
         records::tasks(&self.shared.data)
             .map_err(|err| Failure::Host(crate::base::chain::text(&err)))
+    }
+
+    /// Asks a manager which of these volumes services refer to.
+    ///
+    /// # Errors
+    /// When no manager responds, or it runs an older release.
+    pub fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+        self.ask(|answer| Event::Volumes(VolumeQuery { names, answer }))
     }
 
     pub(super) fn data(&self) -> &DataRoot {

@@ -158,6 +158,7 @@ impl Waiting {
             | Event::ChangeTrust { answer, .. }
             | Event::ChangeLock { answer, .. } => reply(&answer, Err(Failure::Locked)),
             Event::Tokens { answer } => reply(&answer, Err(Failure::Locked)),
+            Event::Volumes(query) => reply(&query.answer, Err(Failure::Locked)),
             Event::UnlockKey { answer } => reply(&answer, Err(Failure::Locked)),
             Event::Acted { task, outcome } => {
                 self.hands.acts.ended(task);

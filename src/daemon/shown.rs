@@ -1,4 +1,4 @@
-//! Types of the host that the API shows: it may name the daemon, not the host.
+//! What the API uses of `host` and `logic`, which it may not import directly.
 
 pub use crate::host::dataplane::DataplaneStats;
 pub use crate::host::images::{
@@ -7,3 +7,4 @@ pub use crate::host::images::{
 };
 pub use crate::host::runtime::RuntimeError;
 pub use crate::host::runtime::volume::Volume;
+pub use crate::logic::volume_usage;

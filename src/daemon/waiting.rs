@@ -93,6 +93,7 @@ pub(super) async fn joining(events: &Receiver<Event>) {
 fn without_swarm(event: Event) {
     match event {
         Event::Tokens { answer } => reply(&answer, Err(Failure::NoSwarm)),
+        Event::Volumes(query) => reply(&query.answer, Err(Failure::NoSwarm)),
         Event::Command { answer, .. }
         | Event::ChangeTrust { answer, .. }
         | Event::ChangeLock { answer, .. } => reply(&answer, Err(Failure::NoSwarm)),

@@ -17,5 +17,6 @@ pub mod raft;
 pub mod scheduler;
 pub mod store;
 pub mod template;
+pub mod volume_usage;
 pub mod volumes;
 pub mod worker;

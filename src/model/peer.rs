@@ -91,6 +91,8 @@ pub enum Call {
     Logs,
     /// A manager's user runs a process in a container of a node.
     Exec,
+    /// A worker asks a manager which of its volumes services refer to. Since feature level 2.
+    Volumes,
 }
 
 /// An end of a connection.
@@ -103,8 +105,16 @@ pub enum End {
 }
 
 impl Call {
-    const ALL: [Self; 7] =
-        [Self::Join, Self::Renew, Self::Raft, Self::Session, Self::Forward, Self::Logs, Self::Exec];
+    const ALL: [Self; 8] = [
+        Self::Join,
+        Self::Renew,
+        Self::Raft,
+        Self::Session,
+        Self::Forward,
+        Self::Logs,
+        Self::Exec,
+        Self::Volumes,
+    ];
 
     /// Its number in [`Hello`], given once and never again.
     #[must_use]
@@ -117,6 +127,7 @@ impl Call {
             Self::Forward => 5,
             Self::Logs => 16,
             Self::Exec => 17,
+            Self::Volumes => 18,
         }
     }
 
@@ -141,7 +152,12 @@ impl Call {
         }
         match self {
             Self::Join | Self::Renew => return Ok(()),
-            Self::Raft | Self::Session | Self::Forward | Self::Logs | Self::Exec => {}
+            Self::Raft
+            | Self::Session
+            | Self::Forward
+            | Self::Logs
+            | Self::Exec
+            | Self::Volumes => {}
         }
         match (caller.standing, caller.identity.role) {
             (Standing::Expired, Role::Worker) => return Err(Refusal::Expired),
@@ -151,7 +167,10 @@ impl Call {
             | (Standing::Current | Standing::Unjudged, Role::Worker | Role::Manager) => {}
         }
         match (self, caller.identity.role) {
-            (Self::Join | Self::Renew | Self::Session, Role::Worker | Role::Manager) => Ok(()),
+            (
+                Self::Join | Self::Renew | Self::Session | Self::Volumes,
+                Role::Worker | Role::Manager,
+            ) => Ok(()),
             (Self::Raft | Self::Forward | Self::Logs | Self::Exec, Role::Manager)
                 if !caller.demoted =>
             {
@@ -198,6 +217,8 @@ impl Call {
             }
             (Self::Exec, End::Caller) => &[Kind::PEER_ASK_EXEC, Kind::PEER_EXEC],
             (Self::Exec, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_EXEC],
+            (Self::Volumes, End::Caller) => &[Kind::PEER_VOLUME_NAMES],
+            (Self::Volumes, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_VOLUME_NAMES],
         };
         kinds.contains(&kind)
     }

@@ -154,6 +154,8 @@ impl Kind {
     pub const PEER_ASK_EXEC: Self = Self(290);
     /// What is said while it runs.
     pub const PEER_EXEC: Self = Self(291);
+    /// Volume names: a worker's own, or those of them that services refer to.
+    pub const PEER_VOLUME_NAMES: Self = Self(295);
     /// What a node is told of the cluster's services.
     pub const PEER_MESH: Self = Self(300);
 }

@@ -1,5 +1,6 @@
 //! From a request to its answer: one module per resource, one match over the routes.
 
+mod cluster_volume;
 mod exec;
 mod image;
 mod image_filter;
@@ -75,6 +76,8 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::VolumeCreate => volume::create(engine, call),
         Route::VolumeRemove(name) => volume::remove(engine, name, call),
         Route::VolumesPrune => volume::prune(engine, call),
+        Route::ClusterVolumes => cluster_volume::list(engine, call),
+        Route::VolumeRelease(name) => cluster_volume::release(engine, name),
         Route::NotFound => Err(ApiError::page_not_found()),
         _ => Err(ApiError::unimplemented(&format!("{} {path}", call.method))),
     }

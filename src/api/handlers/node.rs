@@ -7,9 +7,10 @@ use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::respond::Reply;
 use crate::daemon::handle::{Command, View};
+use crate::daemon::shown::volume_usage;
 use crate::model::engine::node as json;
 use crate::model::engine::swarm::TlsInfo;
-use crate::model::node::{Node, NodeSpec, Role};
+use crate::model::node::{Availability, Node, NodeSpec, Role};
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 
@@ -68,16 +69,48 @@ pub(super) fn update(
         role: convert::node::role(&asked.role)?,
         availability: convert::node::availability(&asked.availability)?,
     };
+    let drains =
+        spec.availability == Availability::Drain && node.spec.availability != Availability::Drain;
     engine.command(Command::UpdateNode { id: node.id, version, spec })?;
-    Ok(Reply::empty(200))
+    if !drains {
+        return Ok(Reply::empty(200));
+    }
+    let host = &node.description.hostname;
+    Ok(warn_of_waiting(
+        &view,
+        node,
+        &format!("It resumes after 'skep node update --availability active {host}'"),
+    ))
 }
 
 /// `DELETE /nodes/{id}`.
 pub(super) fn remove(engine: &dyn Engine, typed: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let id = lookup(&view, typed)?.id;
-    engine.command(Command::RemoveNode { id, force: call.query.flag("force") })?;
-    Ok(Reply::empty(200))
+    let node = lookup(&view, typed)?;
+    engine.command(Command::RemoveNode { id: node.id, force: call.query.flag("force") })?;
+    Ok(warn_of_waiting(
+        &view,
+        node,
+        "To keep the data, first copy it to another node (see 'skep help storage')",
+    ))
+}
+
+/// A success with one warning for each service that cannot run without the node.
+fn warn_of_waiting(view: &View, node: &Node, remedy: &str) -> Reply {
+    let host = &node.description.hostname;
+    let warning = |(service, volume): (String, String)| {
+        format!(
+            "service {service} will wait, because its volume {volume:?} is on {host}. {remedy}. \
+             'skep volume release {volume}' lets the service start elsewhere without that data."
+        )
+    };
+    let warnings: Vec<_> =
+        volume_usage::pinned_to(view, node.id).into_iter().map(warning).collect();
+    if warnings.is_empty() {
+        Reply::empty(200)
+    } else {
+        Reply::json(&json::NodeWarnings { warnings })
+    }
 }
 
 /// The node that `typed` means.

@@ -9,6 +9,7 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
 use crate::api::respond::Reply;
 use crate::daemon::handle::{self, Command, View};
+use crate::daemon::shown::volume_usage::start_first_warning;
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use crate::model::image_ref::Reference;
@@ -64,7 +65,8 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
         asked.name = random_name::pick(bits, &taken);
     }
     let spec = convert::service_spec::parse(asked, &view.networks)?;
-    let warnings = keep_credentials(engine, call, &view, &spec.as_spec().task.container.image)?;
+    let mut warnings = keep_credentials(engine, call, &view, &spec.as_spec().task.container.image)?;
+    warnings.extend(start_first_warning(spec.as_spec()));
     match engine.command(Command::CreateService { spec: Box::new(spec) })? {
         handle::Reply::Created { id } => {
             Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
@@ -105,7 +107,9 @@ pub(super) fn update(
         let image = spec.as_spec().task.container.image.clone();
         (Some(Box::new(spec)), image)
     };
-    let warnings = keep_credentials(engine, call, &view, &image)?;
+    let mut warnings = keep_credentials(engine, call, &view, &image)?;
+    let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
+    warnings.extend(next.and_then(start_first_warning));
     match engine.command(Command::UpdateService { id: service.id, version, spec })? {
         handle::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
         handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected()),

@@ -1,10 +1,13 @@
 //! Volumes of this node: list, look at, make, remove, prune.
 
+use std::collections::BTreeSet;
+
 use crate::api::call::Call;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
-use crate::daemon::shown::Volume;
+use crate::daemon::handle::{Failure, SwarmState};
+use crate::daemon::shown::{Volume, volume_usage};
 use crate::model::engine::Labels;
 use crate::model::engine::volume as json;
 
@@ -14,11 +17,20 @@ const PRUNE_FILTERS: [&str; 3] = ["all", "label", "label!"];
 /// The only driver.
 const DRIVER: &str = "local";
 
+const UNKNOWN_USE: &str = "cannot ask a manager which volumes services use";
+
 /// `GET /volumes`.
 pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
     let filters = call.query.filters(&FILTERS)?;
+    let mut warnings = Vec::new();
     let dangling = match filters.boolean("dangling")? {
-        Some(wanted) => Some((wanted, engine.unused_volumes()?)),
+        Some(wanted) => {
+            let unused = unreferenced(engine, engine.unused_volumes()?).unwrap_or_else(|cause| {
+                warnings.push(format!("no volume counts as dangling: {UNKNOWN_USE}: {cause}"));
+                BTreeSet::new()
+            });
+            Some((wanted, unused))
+        }
         None => None,
     };
     let shown = engine.volumes()?.into_iter().filter(|volume| {
@@ -28,7 +40,7 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
             && dangling.as_ref().is_none_or(|(is, unused)| *is == unused.contains(&volume.name))
     });
     let volumes = shown.map(volume).collect();
-    Ok(Reply::json(&json::VolumeList { volumes, warnings: Vec::new() }))
+    Ok(Reply::json(&json::VolumeList { volumes, warnings }))
 }
 
 /// `GET /volumes/{name}`.
@@ -63,24 +75,46 @@ pub(super) fn remove(engine: &dyn Engine, name: &str, call: &Call<'_>) -> Result
     Ok(Reply::empty(204))
 }
 
-/// `POST /volumes/prune`: what no container uses; since API 1.42 only volumes without a name
-/// unless `all` is asked for.
+/// `POST /volumes/prune`: removes the volumes that no container uses and no service refers to.
+/// Since API 1.42, only anonymous ones unless the filter `all` is set.
 pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
     let filters = call.query.filters(&PRUNE_FILTERS)?;
     let all = filters.boolean("all")?.unwrap_or(call.version.0 < 42);
-    let mut report = json::VolumesPruneReport::default();
+    let unused = engine.unused_volumes()?;
+    let mut candidates = BTreeSet::new();
     for volume in engine.volumes()? {
         let spared = !filters.labels("label", &volume.labels)
             || (!filters.values("label!").is_empty() && filters.labels("label!", &volume.labels));
-        if spared || !(all || is_anonymous(&volume.name)) {
-            continue;
+        if !spared && unused.contains(&volume.name) && (all || is_anonymous(&volume.name)) {
+            candidates.insert(volume.name);
         }
-        match engine.volume_remove(&volume.name) {
-            Ok(()) => report.volumes_deleted.push(volume.name),
-            Err(error) => log::debug!("pruning volumes: {} stays: {error}", volume.name),
+    }
+    let candidates = unreferenced(engine, candidates).map_err(|cause| {
+        let remedy = "Try again later, or remove volumes by name with 'skep volume rm'";
+        ApiError::new(503, format!("no volume was removed: {UNKNOWN_USE}: {cause}\n{remedy}."))
+    })?;
+    let mut report = json::VolumesPruneReport::default();
+    for name in candidates {
+        match engine.volume_remove(&name) {
+            Ok(()) => report.volumes_deleted.push(name),
+            Err(error) => log::debug!("pruning volumes: {name} stays: {error}"),
         }
     }
     Ok(Reply::json(&report))
+}
+
+/// Those of this node's volumes that no service refers to.
+fn unreferenced(engine: &dyn Engine, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+    let referenced = match engine.swarm() {
+        _ if names.is_empty() => return Ok(names),
+        SwarmState::Inactive => return Ok(names),
+        SwarmState::Locked => return Err(Failure::Locked),
+        SwarmState::Active { manager: false, .. } => engine.query_volumes(names.clone())?,
+        SwarmState::Active { manager: true, node, .. } => {
+            volume_usage::referenced(engine.view()?.as_ref(), node, names.clone())
+        }
+    };
+    Ok(&names - &referenced)
 }
 
 /// A name as Docker gives one where the user gives none.

@@ -22,6 +22,7 @@ pub enum VolumeCommand {
     Inspect(Inspect),
     Ls(Ls),
     Prune(Prune),
+    Release(Release),
     Rm(Rm),
 }
 
@@ -59,6 +60,9 @@ pub struct Inspect {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "ls")]
 pub struct Ls {
+    /// list the named volumes of all nodes, with their services (managers only)
+    #[argh(switch)]
+    pub cluster: bool,
     /// provide filter values (e.g. "label=<label>")
     #[argh(option, arg_name = "filter", from_str_fn(value::filter), short = 'f')]
     pub filter: Vec<Filter>,
@@ -83,6 +87,18 @@ pub struct Prune {
     /// do not prompt for confirmation
     #[argh(switch, short = 'f')]
     pub force: bool,
+}
+
+/// Let the services that use a volume start on another node, without its data
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "release", note = "VOLUME")]
+pub struct Release {
+    /// do not prompt for confirmation
+    #[argh(switch, short = 'f')]
+    pub force: bool,
+    /// the volume
+    #[argh(positional)]
+    pub volume: String,
 }
 
 /// Remove one or more volumes. You cannot remove a volume that is in use by a container.

@@ -18,6 +18,7 @@ mod obey;
 mod own_session;
 mod peer;
 mod serve;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,6 +31,7 @@ use async_channel::Sender;
 
 use self::book::Book;
 pub(in crate::daemon) use self::book::Hints;
+pub(in crate::daemon) use self::volumes::VolumeQuery;
 use super::brain::Events;
 use super::execs::ExecWork;
 use super::handle::{Event, Runtime};
@@ -156,6 +158,7 @@ enum Order {
         names: Vec<String>,
     },
     Renew,
+    Volumes(VolumeQuery),
     /// Write the certificate and the roots.
     Keep,
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_channel::Receiver;
 use smol::LocalExecutor;
 
-use super::{Order, Shared, ask, changes, exec, logs, own_session, peer, serve};
+use super::{Order, Shared, ask, changes, exec, logs, own_session, peer, serve, volumes};
 use crate::daemon::execs;
 use crate::host::peers::Listener;
 
@@ -63,6 +63,7 @@ async fn obey(shared: &Arc<Shared>, orders: &Receiver<Order>, tasks: &Tasks) {
             Order::Knock { addresses } => tasks.spawn(ask::knock(addresses)),
             Order::Find { names } => tasks.spawn(ask::find(shared, names)),
             Order::Renew => tasks.spawn(ask::renew(shared)),
+            Order::Volumes(query) => tasks.spawn(volumes::query(shared, query)),
             Order::Keep => tasks.spawn(ask::keep(shared)),
         }
     }

@@ -246,6 +246,7 @@ impl<'a> Ears<'a> {
             | Message::Logs(_)
             | Message::LogsOver
             | Message::AskExec(_)
+            | Message::VolumeNames(_)
             | Message::Exec(_) => None,
         };
         if heard.is_some_and(|heard| !self.shared.try_tell(heard)) {

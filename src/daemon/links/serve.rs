@@ -89,10 +89,8 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
         }
         (Call::Logs, Some(_)) => super::logs::serve(Arc::clone(&shared), accepted).await,
         (Call::Exec, Some(_)) => super::exec::serve(shared, accepted, &tasks).await,
-        (
-            Call::Renew | Call::Raft | Call::Session | Call::Forward | Call::Logs | Call::Exec,
-            None,
-        ) => {
+        (Call::Volumes, Some((node, _))) => super::volumes::serve(&shared, accepted, node).await,
+        (_, None) => {
             accepted.refuse(Refusal::CertificateNeeded).await;
             Ok(())
         }

@@ -71,7 +71,13 @@ impl Connection {
             Some((Call::Session, End::Answerer)) => (Some(SESSION_PING), SESSION_SILENCE),
             Some((Call::Session, End::Caller)) => (None, SESSION_SILENCE),
             Some((
-                Call::Raft | Call::Join | Call::Renew | Call::Forward | Call::Logs | Call::Exec,
+                Call::Raft
+                | Call::Join
+                | Call::Renew
+                | Call::Forward
+                | Call::Logs
+                | Call::Exec
+                | Call::Volumes,
                 _,
             ))
             | None => (None, SILENCE_MAX),

@@ -147,7 +147,7 @@ impl Expects {
     /// all of it, so that nobody holds a seat byte by byte.
     const fn is_brief(self) -> bool {
         match self {
-            Self::Greeting(_) | Self::Call(Call::Join | Call::Renew, _) => true,
+            Self::Greeting(_) | Self::Call(Call::Join | Call::Renew | Call::Volumes, _) => true,
             Self::Call(Call::Raft | Call::Session | Call::Forward | Call::Logs | Call::Exec, _) => {
                 false
             }

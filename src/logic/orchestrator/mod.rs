@@ -27,7 +27,6 @@ mod walk_tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::adopt::{Chain, adopt};
-#[cfg(test)]
 pub(crate) use self::draft::status;
 pub use self::draft::{Draft, SlotKey};
 pub use self::nodes::{ORPHAN_AFTER, concerned, ended, move_task, orphan_all};

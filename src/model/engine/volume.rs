@@ -26,6 +26,23 @@ engine! {
         always { volumes: Vec<Volume>, warnings: Vec<String> }
     }
 
+    /// One node's copy of a named volume.
+    ClusterVolume {
+        always {
+            name: String,
+            node_id: String = "NodeID",
+            node_name: String,
+            node_state: String,
+            claimed: bool,
+            services: Vec<String>,
+        }
+    }
+
+    /// `GET /skep/volumes`.
+    ClusterVolumeList {
+        always { volumes: Vec<ClusterVolume>, warnings: Vec<String> }
+    }
+
     /// The body of `POST /volumes/create`.
     VolumeCreate {
         omit { name: String, driver: String, driver_opts: Labels, labels: Labels }

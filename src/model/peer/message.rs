@@ -1,5 +1,7 @@
 //! The frames themselves: one message of each kind, and how long it may be.
 
+use std::collections::BTreeSet;
+
 use super::{
     AskedExec, AskedLogs, ExecWord, Hello, Join, Joined, Present, Refusal, Renewed, TaskLine, Told,
     Welcome,
@@ -73,6 +75,8 @@ pub enum Message {
     AskExec(AskedExec),
     /// What is said while it runs.
     Exec(ExecWord),
+    /// In a request, volumes of the caller. In the response, those that services refer to.
+    VolumeNames(BTreeSet<String>),
 }
 
 /// The most bytes that a frame of this kind may have; 0 for what nodes do not say to each other.
@@ -103,6 +107,7 @@ pub const fn limit(kind: Kind) -> usize {
         | Kind::PEER_REPORT
         | Kind::PEER_FORWARD
         | Kind::PEER_FORWARDED
+        | Kind::PEER_VOLUME_NAMES
         | Kind::PEER_LOGS => MEMBER_BYTES_MAX,
         _ => 0,
     }
@@ -138,6 +143,7 @@ impl Message {
             Self::LogsOver => Kind::PEER_LOGS_OVER,
             Self::AskExec(_) => Kind::PEER_ASK_EXEC,
             Self::Exec(_) => Kind::PEER_EXEC,
+            Self::VolumeNames(_) => Kind::PEER_VOLUME_NAMES,
         }
     }
 
@@ -164,6 +170,7 @@ impl Message {
             Self::Logs(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::AskExec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Exec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::VolumeNames(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Ping(it) | Self::Pong(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Renew(bytes)
             | Self::Raft(bytes)
@@ -208,6 +215,7 @@ impl Message {
             Kind::PEER_LOGS_OVER => frame.decode(kind, FIRST).map(|()| Self::LogsOver),
             Kind::PEER_ASK_EXEC => frame.decode(kind, FIRST).map(Self::AskExec),
             Kind::PEER_EXEC => frame.decode(kind, FIRST).map(Self::Exec),
+            Kind::PEER_VOLUME_NAMES => frame.decode(kind, FIRST).map(Self::VolumeNames),
             Kind::PEER_FORWARDED => raw().map(Self::Forwarded),
             _ => Err(WireError::Unknown { kind, version: frame.version }),
         }

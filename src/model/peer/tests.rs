@@ -124,6 +124,18 @@ fn frames_are_frozen_and_come_back() {
 }
 
 #[test]
+fn volume_names_have_golden_bytes() {
+    let message = Message::VolumeNames(["data".to_owned()].into());
+    let mut bytes = Vec::new();
+    message.encode_into(2, &mut bytes).unwrap();
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    expect_test::expect_file!["../../../tests/data/wire/peer-volume-names-1.hex"]
+        .assert_eq(&format!("{hex}\n"));
+    let (frame, _rest) = wire::split(&bytes, limit(message.kind())).unwrap();
+    assert_eq!(Message::decode(&frame), Ok(message));
+}
+
+#[test]
 fn what_is_too_long_or_unknown_is_refused() {
     let mut out = vec![7];
     let long = Message::Raft(vec![0; MEMBER_BYTES_MAX + 1]).encode_into(1, &mut out);
@@ -150,16 +162,16 @@ fn every_call_asks_for_its_proof() {
     let removed = Caller { removed: true, ..manager };
     let none = || Err(CertificateNeeded);
     let (only, over, gone) = (|| Err(ManagerNeeded), || Err(Expired), || Err(Removed));
-    // Join, Renew, Raft, Session, Forward, Logs, Exec
+    // Join, Renew, Raft, Session, Forward, Logs, Exec, Volumes
     let table = [
-        (None, [Ok(()), none(), none(), none(), none(), none(), none()]),
-        (Some(worker), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only()]),
-        (Some(manager), [(); 7].map(Ok)),
-        (Some(unjudged), [(); 7].map(Ok)),
-        (Some(expired), [Ok(()), Ok(()), over(), over(), over(), over(), over()]),
-        (Some(drawer), [(); 7].map(Ok)),
-        (Some(demoted), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only()]),
-        (Some(removed), [Ok(()), gone(), gone(), gone(), gone(), gone(), gone()]),
+        (None, [Ok(()), none(), none(), none(), none(), none(), none(), none()]),
+        (Some(worker), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(())]),
+        (Some(manager), [(); 8].map(Ok)),
+        (Some(unjudged), [(); 8].map(Ok)),
+        (Some(expired), [Ok(()), Ok(()), over(), over(), over(), over(), over(), over()]),
+        (Some(drawer), [(); 8].map(Ok)),
+        (Some(demoted), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(())]),
+        (Some(removed), [Ok(()), gone(), gone(), gone(), gone(), gone(), gone(), gone()]),
     ];
     for (caller, results) in table {
         for (call, result) in Call::ALL.into_iter().zip(results) {

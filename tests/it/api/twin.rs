@@ -239,6 +239,10 @@ impl Engine for Twin {
         Ok(self.volumes.lock().unwrap().keys().cloned().collect())
     }
 
+    fn query_volumes(&self, _names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+        panic!("the twin is never a worker")
+    }
+
     fn volume_create(
         &self,
         name: &str,

@@ -1,0 +1,63 @@
+//! Volumes of the whole cluster: listing their copies, and releasing a claim.
+
+use crate::api::call::Call;
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::respond::Reply;
+use crate::daemon::handle::{Command, View};
+use crate::daemon::shown::volume_usage::{self, VolumeCopy};
+use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::node::{Availability, NodeState};
+
+const FILTERS: [&str; 4] = ["claimed", "name", "node", "service"];
+
+/// `GET /skep/volumes`.
+pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let filters = call.query.filters(&FILTERS)?;
+    let claimed = filters.boolean("claimed")?;
+    let view = engine.view()?;
+    let copies = volume_usage::copies(&view).into_iter().filter(|copy| {
+        filters.pattern("name", &copy.name)
+            && (filters.exact("node", &copy.node_name)
+                || filters.exact("node", &copy.node.to_string()))
+            && filters.any("service", |service| copy.services.contains(service))
+            && claimed.is_none_or(|claimed| claimed == copy.claimed)
+    });
+    let volumes = copies.map(|copy| to_json(copy, &view)).collect();
+    let silent = view.nodes.iter().filter(|(node, _)| node.description.volumes.is_none());
+    let silent: Vec<_> = silent.map(|(node, _)| node.description.hostname.as_str()).collect();
+    let warning = (!silent.is_empty()).then(|| {
+        format!(
+            "only claimed volumes are listed for {}: a node reports its other volumes once it and \
+             the cluster are upgraded",
+            silent.join(", ")
+        )
+    });
+    Ok(Reply::json(&ClusterVolumeList { volumes, warnings: warning.into_iter().collect() }))
+}
+
+/// `POST /skep/volumes/{name}/release`.
+pub(super) fn release(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError> {
+    engine.command(Command::ReleaseVolume(name.to_owned()))?;
+    Ok(Reply::empty(204))
+}
+
+fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
+    let node = view.nodes.iter().find(|(node, _)| node.id == copy.node);
+    let state = match node.map(|(node, state)| (*state, node.spec.availability)) {
+        None => "removed",
+        Some((NodeState::Down, _)) => "down",
+        Some((NodeState::Unknown, _)) => "unknown",
+        Some((NodeState::Ready, Availability::Drain)) => "drained",
+        Some((NodeState::Ready, Availability::Pause)) => "paused",
+        Some((NodeState::Ready, Availability::Active)) => "ready",
+    };
+    ClusterVolume {
+        name: copy.name,
+        node_id: copy.node.to_string(),
+        node_name: copy.node_name,
+        node_state: state.to_owned(),
+        claimed: copy.claimed,
+        services: copy.services.into_iter().collect(),
+    }
+}

@@ -1,0 +1,188 @@
+//! Which services use which volumes on which nodes, for listings, warnings and pruning.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::manager::io::View;
+use super::orchestrator::status;
+use super::template::{self, Context};
+use super::volumes::{exclusive_volume, named_mounts};
+use crate::base::id::{NodeId, TaskId};
+use crate::base::time::Wall;
+use crate::model::node::NodeDescription;
+use crate::model::service::{Mode, Service, ServiceSpec, UpdateOrder};
+use crate::model::task::{Task, TaskState};
+
+/// Stands for any slot in an expanded name. No real slot has this number.
+const ANY_SLOT: u64 = u64::MAX;
+
+/// One node's copy of a named volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeCopy {
+    /// The volume's name.
+    pub name: String,
+    /// The node, which may have been removed.
+    pub node: NodeId,
+    /// That node's host name.
+    pub node_name: String,
+    /// Whether a service has claimed this copy.
+    pub claimed: bool,
+    /// The services that claimed this copy, or that mount the name and have no claim on it.
+    pub services: BTreeSet<String>,
+}
+
+/// The volume names that one mount can have on one node: the text around each slot number.
+struct NamePattern(Vec<String>);
+
+impl NamePattern {
+    fn matches(&self, name: &str) -> bool {
+        let [first, rest @ ..] = self.0.as_slice() else { return false };
+        if rest.is_empty() {
+            return first == name;
+        }
+        let literal_bytes: usize = self.0.iter().map(String::len).sum();
+        let slot_bytes = name.len().saturating_sub(literal_bytes) / rest.len();
+        let slot = name.get(first.len()..first.len() + slot_bytes);
+        slot.is_some_and(|slot| slot.parse::<u64>().is_ok() && self.0.join(slot) == name)
+    }
+}
+
+/// The names that any present or future task with this spec mounts on a node. A name that contains
+/// a task id matches nothing, because no later task mounts it.
+fn patterns(view: &View, service: &Service, spec: &ServiceSpec, node: NodeId) -> Vec<NamePattern> {
+    if named_mounts(&spec.task).next().is_none() {
+        return Vec::new();
+    }
+    let task = Task {
+        id: TaskId::new(0),
+        meta: service.meta,
+        service: service.id,
+        service_name: spec.name.clone(),
+        slot: if matches!(spec.mode, Mode::Global | Mode::GlobalJob) { 0 } else { ANY_SLOT },
+        node: Some(node),
+        spec: spec.task.clone(),
+        spec_version: service.spec_version,
+        service_labels: spec.labels.clone(),
+        ports: Vec::new(),
+        addresses: Vec::new(),
+        desired: TaskState::Running,
+        status: status(TaskState::New, Wall(0), ""),
+        job_iteration: 0,
+        not_before: None,
+        generic: Vec::new(),
+        adopted_from: None,
+    };
+    let unknown = NodeDescription::default();
+    let found = view.nodes.iter().find(|(other, _)| other.id == node);
+    let description = found.map_or(&unknown, |(node, _)| &node.description);
+    let context = Context { task: &task, node, description };
+    let any_slot = ANY_SLOT.to_string();
+    named_mounts(&spec.task)
+        .filter_map(|mount| template::expand(mount.name, Some(&context)).ok())
+        .map(|name| NamePattern(name.split(&any_slot).map(str::to_owned).collect()))
+        .collect()
+}
+
+/// Those of a node's volumes that the current or the previous spec of a service mounts, in any slot.
+#[must_use]
+pub fn referenced(view: &View, node: NodeId, mut names: BTreeSet<String>) -> BTreeSet<String> {
+    let mut all = Vec::new();
+    for service in &view.services {
+        for spec in [&service.spec].into_iter().chain(service.previous_spec.as_deref()) {
+            all.extend(patterns(view, service, spec, node));
+        }
+    }
+    names.retain(|name| all.iter().any(|pattern| pattern.matches(name)));
+    names
+}
+
+/// Every copy that a service has claimed or a node reports, sorted by name and node id.
+#[must_use]
+pub fn copies(view: &View) -> Vec<VolumeCopy> {
+    let mut copies = BTreeMap::new();
+    let unclaimed = |name: &str, node, node_name: &str| VolumeCopy {
+        name: name.to_owned(),
+        node,
+        node_name: node_name.to_owned(),
+        claimed: false,
+        services: BTreeSet::new(),
+    };
+    for (node, _) in &view.nodes {
+        let mounts = |service: &Service| patterns(view, service, &service.spec, node.id);
+        let services: Vec<_> = view
+            .services
+            .iter()
+            .map(|service| (service.spec.name.as_str(), mounts(service)))
+            .collect();
+        for volume in node.description.volumes.iter().flatten() {
+            let claims = view.volumes.get(&volume.name).map_or(&[][..], |record| &record.claims);
+            let users = services.iter().filter(|(service, patterns)| {
+                patterns.iter().any(|pattern| pattern.matches(&volume.name))
+                    && claims.iter().all(|claim| claim.service != *service)
+            });
+            let mut copy = unclaimed(&volume.name, node.id, &node.description.hostname);
+            copy.services.extend(users.map(|(service, _)| (*service).to_owned()));
+            copies.insert((&volume.name, node.id), copy);
+        }
+    }
+    for (name, record) in &view.volumes {
+        for claim in &record.claims {
+            let node = view.nodes.iter().find(|(node, _)| node.id == claim.node);
+            let node_name = node.map_or(&claim.node_name, |(node, _)| &node.description.hostname);
+            let copy = copies.entry((name, claim.node));
+            let copy = copy.or_insert_with(|| unclaimed(name, claim.node, node_name));
+            copy.claimed = true;
+            if view.services.iter().any(|service| service.spec.name.as_str() == claim.service) {
+                copy.services.insert(claim.service.clone());
+            }
+        }
+    }
+    copies.into_values().collect()
+}
+
+/// The services with a task that can run only on this node, each with a volume that pins it.
+#[must_use]
+pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
+    let mut pinned = BTreeSet::new();
+    for task in view.tasks.iter().filter(|task| task.is_wanted()) {
+        let Some(service) = view.services.iter().find(|service| service.id == task.service) else {
+            continue;
+        };
+        let service_name = service.spec.name.as_str();
+        for mount in named_mounts(&task.spec).filter(|mount| mount.pins(service.spec.mode)) {
+            let name = mount.name_for(task);
+            let Some(record) = view.volumes.get(&name) else { continue };
+            let holds = match record.claims.iter().find(|claim| claim.service == service_name) {
+                Some(own) => own.node == node,
+                // The service follows the claim of another one, unless its constraints forbid that.
+                None => {
+                    task.node.is_none_or(|own| own == node)
+                        && record.claims.iter().any(|claim| claim.node == node)
+                }
+            };
+            if holds && !task.status.state.is_terminal() {
+                pinned.insert((service_name.to_owned(), name));
+            }
+        }
+    }
+    pinned
+}
+
+/// The warning for a spec whose start-first order has no effect because of a volume.
+#[must_use]
+pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
+    let starts_first =
+        spec.update.iter().chain(&spec.rollback).any(|it| it.order == UpdateOrder::StartFirst);
+    if !starts_first || spec.mode == (Mode::Replicated { replicas: 0 }) {
+        return None;
+    }
+    let volume = exclusive_volume(&spec.task, spec.mode)?;
+    Some(format!(
+        "service {} uses stop-first instead of start-first, because two tasks would write to \
+         volume {volume:?} at once. If that is safe, add volume-shareable to the mount (with \
+         Docker's CLI: volume-label=skep.shareable=true).",
+        spec.name
+    ))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,136 @@
+//! Volume references, listings and warnings, computed from small views.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::logic::fixture;
+use crate::model::node::NodeState;
+use crate::model::service::{Labels, Mount, MountKind, UpdateConfig};
+use crate::model::volume::{Claim, LABEL_PINNED, LABEL_SHAREABLE, NodeVolume};
+
+const PI1: NodeId = NodeId::new(1);
+const PI2: NodeId = NodeId::new(2);
+
+fn service(id: u128, name: &str, volume: &str, labels: &[(&str, &str)]) -> Service {
+    let labels: Labels = labels.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+    let kind =
+        MountKind::Volume { name: volume.into(), labels, no_copy: false, subpath: String::new() };
+    let mut service = fixture::service(id, name);
+    service.spec.task.container.mounts.push(Mount::new("/data".into(), false, kind));
+    service
+}
+
+/// Nodes pi1 and pi2, which both report the volume `data`, and one pending task for each service.
+fn view(services: Vec<Service>) -> View {
+    let node = |id| {
+        let mut node = fixture::node(id);
+        node.description.hostname = format!("pi{id}");
+        node.description.volumes = Some(vec![NodeVolume { name: "data".into(), local: true }]);
+        (Arc::new(node), NodeState::Ready)
+    };
+    let task = |service: &Service| {
+        let spec = service.spec.task.clone();
+        Arc::new(Task { service: service.id, spec, node: None, ..fixture::task(1, 1) })
+    };
+    View {
+        nodes: vec![node(1), node(2)],
+        tasks: services.iter().map(task).collect(),
+        services: services.into_iter().map(Arc::new).collect(),
+        ..View::default()
+    }
+}
+
+fn claim(view: &mut View, volume: &str, service: &str, node: NodeId) {
+    let (service, node_name) = (service.into(), "old-name".into());
+    let claim = Claim { service, node, node_name, provisional: None };
+    view.volumes.entry(volume.into()).or_default().claims.push(claim);
+}
+
+fn is_referenced(service: Service, name: &str) -> bool {
+    !referenced(&view(vec![service]), PI1, [name.to_owned()].into()).is_empty()
+}
+
+#[test]
+fn a_mount_refers_to_its_name_in_every_slot() {
+    for (template, name, expected) in [
+        ("data", "data", true),
+        ("data", "data2", false),
+        ("data-{{.Task.Slot}}", "data-1", true),
+        ("data-{{ .Task.Slot }}", "data-250", true),
+        ("data-{{.Task.Slot}}", "data-", false),
+        ("data-{{.Task.Slot}}", "data-old", false),
+        ("data-{{.Task.Slot}}", "d", false),
+        ("v1{{.Task.Slot}}0", "v1100", true),
+        ("a{{.Task.Slot}}b{{.Task.Slot}}", "a12b12", true),
+        ("a{{.Task.Slot}}b{{.Task.Slot}}", "a12b13", false),
+        ("{{.Service.Name}}-{{.Task.Slot}}", "db-3", true),
+        ("{{.Service.Name}}-{{.Task.Slot}}", "web-3", false),
+        ("{{.Node.Hostname}}", "pi1", true),
+        ("{{.Node.Hostname}}", "pi2", false),
+        ("tmp-{{.Task.ID}}", &format!("tmp-{}", TaskId::new(1)), false),
+    ] {
+        assert_eq!(
+            is_referenced(service(1, "db", template, &[]), name),
+            expected,
+            "{template} {name}"
+        );
+    }
+}
+
+#[test]
+fn stopped_and_global_services_and_previous_specs_refer_to_volumes() {
+    let mut db = service(1, "db", "new", &[]);
+    db.spec.mode = Mode::Replicated { replicas: 0 };
+    db.previous_spec = Some(Box::new(service(1, "db", "old", &[]).spec));
+    assert!(is_referenced(db.clone(), "new") && is_referenced(db, "old"));
+
+    let mut agent = service(1, "agent", "state-{{.Task.Slot}}", &[]);
+    agent.spec.mode = Mode::Global;
+    assert!(is_referenced(agent, &format!("state-{PI1}")));
+}
+
+#[test]
+fn copies_include_unclaimed_volumes_and_removed_nodes() {
+    let cache = service(2, "cache", "data", &[(LABEL_PINNED, "false")]);
+    let mut view = view(vec![service(1, "db", "data", &[]), cache]);
+    claim(&mut view, "data", "db", PI2);
+    claim(&mut view, "lost", "removed", NodeId::new(3));
+    let line =
+        |it: &VolumeCopy| format!("{} {} {} {:?}", it.name, it.node_name, it.claimed, it.services);
+    let lines: Vec<_> = copies(&view).iter().map(line).collect();
+    let expected = [
+        r#"data pi1 false {"cache"}"#,
+        r#"data pi2 true {"cache", "db"}"#,
+        "lost old-name true {}",
+    ];
+    assert_eq!(lines, expected);
+}
+
+#[test]
+fn only_services_that_cannot_move_are_pinned_to_a_node() {
+    let mut web = service(4, "web", "data", &[]);
+    web.spec.mode = Mode::Replicated { replicas: 2 };
+    let mut view = view(vec![
+        service(1, "db", "data", &[]),
+        service(2, "backup", "data", &[]),
+        service(3, "cache", "data", &[(LABEL_PINNED, "false")]),
+        web,
+    ]);
+    claim(&mut view, "data", "db", PI2);
+    let expected = ["backup", "db"].map(|service| (service.to_owned(), "data".to_owned()));
+    assert_eq!(pinned_to(&view, PI2), expected.into());
+    assert_eq!(pinned_to(&view, PI1), BTreeSet::new());
+}
+
+#[test]
+fn start_first_warns_only_if_it_has_no_effect() {
+    let config = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+    let warns = |spec: ServiceSpec| start_first_warning(&spec).is_some();
+    let db = || service(1, "db", "data", &[]).spec;
+    assert!(!warns(db()));
+    assert!(warns(ServiceSpec { update: config, ..db() }));
+    assert!(warns(ServiceSpec { rollback: config, ..db() }));
+    assert!(!warns(ServiceSpec { update: config, mode: Mode::Replicated { replicas: 2 }, ..db() }));
+    let shareable = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
+    assert!(!warns(ServiceSpec { update: config, ..shareable }));
+}
