@@ -21,20 +21,25 @@ swarm_start() {
   ip netns add "${swarm_ns}b"
   ip -n "${swarm_ns}b" link add br0 type bridge
   ip -n "${swarm_ns}b" link set br0 up
-  local n ns
+  local n
   for n in $(seq "$swarm_size"); do
-    ns=$swarm_ns$n
-    ip netns add "$ns"
-    ip -n "$ns" link set lo up
-    ip -n "$ns" link add eth0 type veth peer name "p$n" netns "${swarm_ns}b"
-    ip -n "$ns" addr add "10.9.1.$n/24" dev eth0
-    ip -n "$ns" link set eth0 up
-    ip -n "$ns" route add default via 10.9.1.254
-    ip -n "${swarm_ns}b" link set "p$n" master br0
-    ip -n "${swarm_ns}b" link set "p$n" up
+    machine_network "$n"
     mkdir "$swarm_dir/$n"
     machine_start "$n"
   done
+}
+
+# Creates a machine's network namespace. The MAC address is the same each time, as after a reboot.
+machine_network() {
+  local n=$1 ns=$swarm_ns$1
+  ip netns add "$ns"
+  ip -n "$ns" link set lo up
+  ip -n "$ns" link add eth0 address "$(printf '02:00:0a:09:01:%02x' "$n")" type veth peer name "p$n" netns "${swarm_ns}b"
+  ip -n "$ns" addr add "10.9.1.$n/24" dev eth0
+  ip -n "$ns" link set eth0 up
+  ip -n "$ns" route add default via 10.9.1.254
+  ip -n "${swarm_ns}b" link set "p$n" master br0
+  ip -n "${swarm_ns}b" link set "p$n" up
 }
 
 machine_start() {

@@ -89,7 +89,7 @@ create() { on "$1" service create -d --no-resolve-image "${@:2}"; }
 is_running() { [ "$(on 1 service ps "$1" --format '{{.CurrentState}}' | grep -c '^Running')" = "$2" ]; }
 
 # Port 8080 leads through the ingress mesh to `front`, and from there over a network to `web`,
-# which serves a page from a volume.
+# which serves a page from a volume. `db` has one replica and a volume of its own.
 deploy() {
   local n
   load_nginx_image
@@ -102,6 +102,8 @@ deploy() {
   wait_for web is_running web ${#nodes[@]}
   create 1 --name front --replicas 2 --network back -p 8080:80 nginx:local /usr/sbin/nginx -c /front.conf
   wait_for front is_running front 2
+  create 1 --name db --network back --mount src=data,dst=/data nginx:local
+  wait_for db is_running db 1
   ip -n "${swarm_ns}b" addr add 10.9.1.100/24 dev br0
   for n in "${nodes[@]}"; do wait_for "port 8080 of pi$n" request "10.9.1.$n:8080"; done
 }
@@ -126,6 +128,7 @@ state() {
     api_of "$n" /networks/back | jq -S 'del(.Containers)'
     api_of "$n" /services/web | jq -S .
     api_of "$n" /services/front | jq -S .
+    api_of "$n" /services/db | jq -S .
     application_tasks "$n" | jq -S '{ID, Spec, NodeID, DesiredState, NetworksAttachments, State: .Status.State}'
   done
   for n in "${nodes[@]}"; do
@@ -152,6 +155,14 @@ assert_refused() {
 }
 
 prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
+
+# The released binary records no claims, so the new leader must derive this one from the task.
+assert_volume_claimed() {
+  local node
+  node=$(on 1 service ps db -f desired-state=running --format '{{.Node}}')
+  wait_for "db's claim on $node" prints "data $node db" \
+    on 1 volume ls --cluster -f claimed=true --format '{{.Name}} {{.Node}} {{.Services}}'
+}
 
 replace_binary() {
   local dir=$swarm_dir/$1
@@ -243,11 +254,13 @@ rolling_upgrade() {
   done
 
   switch_to "$NEW" "${nodes[@]}"
+  assert_volume_claimed
   force_snapshot
   switch_to "$OLD" "${nodes[@]}"
   switch_to "$NEW" "${reversed[@]}"
   switch_to "$OLD" "${reversed[@]}"
   enable_new_features
+  assert_volume_claimed
 
   touch "$swarm_dir/stop"
   wait "${clients[@]}"

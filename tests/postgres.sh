@@ -1,0 +1,266 @@
+#!/usr/bin/env bash
+# Runs PostgreSQL without constraints on three managers, with an inserting client on another node,
+# through random faults and updates. After each round, every acknowledged row must exist, the
+# database must have been initialised once, and two servers must never have shared its volume.
+#   usage: sudo tests/postgres.sh
+# ROUNDS (default 100) and SEED select the faults. FAULTS limits their kinds. SKEP names a binary.
+set -euo pipefail
+top=$(cd "$(dirname "$0")/.." && pwd)
+cd "$top"
+. tests/lib/tools.sh
+. tests/lib/swarm.sh
+. tests/upgrade/lib.sh
+
+rounds=${ROUNDS:-100}
+seed=${SEED:-$RANDOM}
+read -ra faults <<<"${FAULTS:-link_drop reboot power_cut drain bad_image bad_command start_first \
+  rollback scale_to_zero kill_daemon kill_shim}"
+nodes=(1 2 3)
+client_node=3
+
+need_root "$0"
+need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static pgrep:procps
+compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
+version=$(find /usr/lib/postgresql -path '*/bin/postgres' | cut -d/ -f5 | sort -n | tail -n 1)
+postgres=/usr/lib/postgresql/$version
+if [ -z "${SKEP:-}" ]; then
+  need_rust
+  cargo build --quiet
+  SKEP=$(built_skep debug)
+fi
+
+# Each node has its own host name.
+machine_start() {
+  # shellcheck disable=SC2016 # The inner shell expands its arguments.
+  nsenter "--net=/run/netns/$swarm_ns$1" unshare --uts sh -c 'hostname "$0" && exec "$@"' "pi$1" \
+    "$swarm_binary" daemon --data-root "$swarm_dir/$1/data" --exec-root "$swarm_dir/$1/exec" \
+    >>"$swarm_dir/$1/log" 2>&1 </dev/null &
+  swarm_pids[$1]=$!
+  wait_for "the daemon of pi$1" on "$1" version
+}
+
+on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 120 "$swarm_binary" "${@:2}"; }
+
+clean_up() {
+  local status=$? n
+  set +e
+  if [ $status != 0 ]; then
+    tail -v -n 25 "$swarm_dir"/*/log >&2
+    on 1 service ps --no-trunc db >&2
+    on 1 service logs --tail 10 db >&2
+    say "FAILED with SEED=$seed"
+  fi
+  for n in "${nodes[@]}"; do kill -0 "${swarm_pids[n]}" 2>/dev/null || (machine_start "$n"); done
+  for n in "${nodes[@]}"; do swarm_pids[n]=$(pgrep -f "daemon --data-root $swarm_dir/$n/"); done
+  swarm_stop
+  exit $status
+}
+
+load_image() {
+  local root=$swarm_dir/image file n
+  local programs=(/usr/bin/flock "$postgres"/bin/{postgres,initdb,psql,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
+  mkdir -p "$root"/{etc,data,usr/share/{postgresql,zoneinfo}}
+  for file in /bin/busybox "${programs[@]}" $(ldd "${programs[@]}" | grep -o '[[:space:]]/[^ ]*' | sort -u); do
+    install -D "$file" "$root$file"
+  done
+  for file in sh sleep timeout; do ln -s busybox "$root/bin/$file"; done
+  cp -rL "/usr/share/postgresql/$version" "$root/usr/share/postgresql"
+  echo 'postgres:x:999:999::/data:/bin/sh' >"$root/etc/passwd"
+  chown 999:999 "$root/data"
+  # Like the official image, this one initialises an empty volume.
+  cat >"$root/server" <<'SCRIPT'
+set -e
+exec 9>/data/lock
+flock -n 9 || echo "a second server started on the volume" >>/shared/events
+if [ ! -e "$PGDATA" ]; then
+  echo initdb >>/shared/events
+  initdb --no-locale --auth trust
+  echo 'host all all all trust' >>"$PGDATA/pg_hba.conf"
+  echo 'CREATE TABLE tokens (token uuid DEFAULT gen_random_uuid())' | postgres --single postgres
+fi
+exec postgres -c listen_addresses='*' -c unix_socket_directories= -c shared_buffers=16MB
+SCRIPT
+  # psql prints a token after its commit. The timeout ends a connection that a fault left hanging.
+  cat >"$root/client" <<'SCRIPT'
+while :; do
+  echo 'INSERT INTO tokens DEFAULT VALUES RETURNING token \watch 0.02' |
+    timeout -s KILL 2 psql -h db -qAt >>/shared/acknowledged
+  sleep 0.1
+done
+SCRIPT
+  pack_image "$root" postgres:local \
+    '{"User": "999", "StopSignal": "SIGINT", "Env": ["PGDATA=/data/pg", "PATH=/bin:/usr/bin:'"$postgres"'/bin"]}' \
+    "$(api_of 1 /version | jq -r .Arch)"
+  for n in "${nodes[@]}"; do on "$n" image load -i "$root.tar"; done
+}
+
+deploy() {
+  local create=(service create -d --no-resolve-image --network back --restart-delay 100ms
+    --mount "type=bind,src=$shared,dst=/shared")
+  install -d -m 777 "$shared"
+  install -m 666 /dev/null "$shared/acknowledged"
+  load_image
+  on 1 network create back
+  on 1 node update --availability pause "pi$client_node"
+  on 1 "${create[@]}" --name db --mount src=data,dst=/data -p 5432:5432 --update-monitor 1s \
+    --health-cmd 'pg_isready -h 127.0.0.1' --health-interval 500ms --health-retries 60 \
+    postgres:local sh /server
+  wait_for "the database" db_task
+  on 1 node update --availability active "pi$client_node"
+  on 1 "${create[@]}" --name client --constraint "node.hostname==pi$client_node" --stop-signal KILL \
+    postgres:local sh /client
+  ip -n "${swarm_ns}b" addr add 10.9.1.100/24 dev br0
+}
+
+# Prints the id of the running database task. Fails if there is none.
+db_task() {
+  on 1 service ps db --no-trunc -f desired-state=running --format '{{.ID}} {{.CurrentState}}' |
+    awk '$2 == "Running" { print $1; found = 1 } END { exit !found }'
+}
+
+is_replaced() { local task && task=$(db_task) && [ "$task" != "$1" ]; }
+
+is_stopped() { [[ $(on 1 service ps db --format '{{.CurrentState}}') != *Running* ]]; }
+
+update_is() { [[ $(api_of 1 /services/db | jq -r .UpdateStatus.State) =~ ^($1)$ ]]; }
+
+update() { on 1 service update -d --no-resolve-image "$@" db; }
+
+has_grown() { [ "$(wc -l <"$shared/acknowledged")" -gt "$1" ]; }
+
+are_gone() { ! ps -o stat= -p "$*" | grep -qv Z; }
+
+read_tokens() {
+  PGCONNECT_TIMEOUT=2 nsenter "--net=/run/netns/${swarm_ns}b" timeout 10 "$postgres/bin/psql" \
+    -h "10.9.1.$client_node" -U postgres -XqAt -c 'SELECT token FROM tokens' >"$swarm_dir/stored"
+}
+
+verify() {
+  local lost
+  swarm_ready ${#nodes[@]}
+  wait_for "the database" db_task
+  wait_for "the client to insert" has_grown $(($(wc -l <"$shared/acknowledged") + 2))
+  [ "$(cat "$shared/events")" = initdb ] || die "expected one initdb, found: $(cat "$shared/events")"
+  grep -xE '[0-9a-f-]{36}' "$shared/acknowledged" | sort >"$swarm_dir/expected"
+  wait_for "the rows" read_tokens
+  lost=$(sort "$swarm_dir/stored" | comm -23 "$swarm_dir/expected" - | wc -l)
+  [ "$lost" = 0 ] || die "$lost acknowledged rows are lost"
+}
+
+# Ends everything on a node, and starts it again without its volatile state. The page cache
+# survives; tests/vm.sh covers the loss of unflushed writes.
+restart_machine() {
+  local dir=$swarm_dir/$1 pids
+  mapfile -t pids < <(
+    pgrep -f "skep (daemon|proxy|shim) .*$dir/"
+    runc --root "$dir/exec/runc" list --format json | jq '.[]?.pid | select(. > 0)'
+  )
+  ip -n "${swarm_ns}b" link del "p$1"
+  if [ ${#pids[@]} != 0 ]; then
+    machine_kill "$1" "${pids[@]}"
+    wait_for "the processes of pi$1 to exit" are_gone "${pids[@]}"
+  fi
+  awk -v dir="$dir/" 'index($2, dir) == 1 { print $2 }' /proc/mounts | tac | xargs -r umount --lazy
+  rm -rf "$dir/exec"
+  ip netns del "$swarm_ns$1"
+  sleep "$duration"
+  machine_network "$1"
+  machine_start "$1"
+}
+
+# Each fault may use $node and $duration. The first argument is the task that runs before it.
+
+fault_link_drop() {
+  machine_cut "$node"
+  sleep "$duration"
+  machine_plug "$node"
+}
+
+fault_reboot() {
+  on "$node" system shutdown
+  restart_machine "$node"
+}
+
+fault_power_cut() { restart_machine "$node"; }
+
+fault_drain() {
+  on 1 node update --availability drain "pi$node"
+  sleep "$duration"
+  on 1 node update --availability active "pi$node"
+}
+
+fault_bad_image() {
+  update --image 127.0.0.1:1/typo
+  wait_for "the update to pause" update_is paused
+  [ "$(db_task)" = "$1" ] || die "an update with a missing image stopped the database"
+  on 1 service rollback -d db
+  wait_for "the rollback" update_is rollback_completed
+}
+
+fault_bad_command() {
+  update --args 'postgres --no-such-option'
+  wait_for "the update to pause" update_is paused
+  on 1 service rollback -d db
+  wait_for "the rollback" update_is rollback_completed
+}
+
+fault_start_first() {
+  update --update-order start-first --rollback-order start-first --force
+  wait_for "a new task" is_replaced "$1"
+}
+
+# The rollback interrupts the update at a random point.
+fault_rollback() {
+  update --env-add "ROUND=$round"
+  sleep "0.${duration#*.}"
+  on 1 service rollback -d db
+  wait_for "the rollback" update_is rollback_completed
+}
+
+fault_scale_to_zero() {
+  on 1 service scale -d db=0
+  wait_for "the database to stop" is_stopped
+  for n in "${nodes[@]}"; do on "$n" volume prune --all --force; done
+  on 1 service scale -d db=1
+}
+
+fault_kill_daemon() {
+  machine_kill "$node" "${swarm_pids[node]}"
+  sleep "$duration"
+  machine_start "$node"
+}
+
+fault_kill_shim() {
+  local shim
+  shim=$(pgrep -of "skep shim .*$swarm_dir/.*/tasks/$1( |$)") || die "task $1 has no shim"
+  kill -9 "$shim"
+  wait_for "a new task" is_replaced "$1"
+}
+
+swarm_start "$SKEP" ${#nodes[@]}
+trap clean_up EXIT
+shared=$swarm_dir/shared
+swarm_init manager manager
+deploy >/dev/null
+verify
+home=$(on 1 service ps db -f desired-state=running --format '{{.Node}}')
+say "SEED=$seed, the database is on $home"
+
+# The plan is drawn first, so that a seed always means the same faults.
+RANDOM=$seed
+plan=()
+for round in $(seq "$rounds"); do
+  # Two of three faults hit the database's node.
+  node=${home#pi}
+  ((RANDOM % 2)) || node=$((RANDOM % ${#nodes[@]} + 1))
+  plan[round]="${faults[RANDOM % ${#faults[@]}]} $node $((RANDOM % 4)).$((RANDOM % 10))"
+done
+
+for round in $(seq "$rounds"); do
+  read -r fault node duration <<<"${plan[round]}"
+  say "round $round at $SECONDS s: $fault (pi$node, $duration s)"
+  wait_for "the database" db_task
+  "fault_$fault" "$(db_task)" >/dev/null
+  verify
+done
+say "$(wc -l <"$swarm_dir/expected") rows acknowledged in $rounds rounds, none lost"
