@@ -14,8 +14,8 @@ use crate::model::node::{Node, NodeDescription, NodeSpec};
 use crate::model::object::{Meta, Object};
 use crate::model::route::Source;
 use crate::model::service::{
-    ContainerSpec, EndpointSpec, Labels, Mode, OnDisconnect, Placement, Port, Protocol,
-    PublishMode, Resources, RestartPolicy, Service, ServiceSpec, TaskSpec,
+    ContainerSpec, EndpointSpec, Labels, Mode, Mount, MountKind, OnDisconnect, Placement, Port,
+    Protocol, PublishMode, Resources, RestartPolicy, Service, ServiceSpec, TaskSpec,
 };
 use crate::model::task::{Task, TaskState};
 
@@ -44,6 +44,14 @@ pub(crate) fn port(published: u16, mode: PublishMode) -> Port {
     let (name, protocol) = (String::new(), Protocol::Tcp);
     let (interface, source) = (String::new(), Source::Gateway);
     Port { name, protocol, target: 80, published, mode, host_ip: None, interface, source }
+}
+
+/// A writable mount of a named volume with these volume labels.
+pub(crate) fn volume(name: &str, labels: &[(&str, &str)]) -> Mount {
+    let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+    let (name, labels) = (name.to_owned(), labels.collect());
+    let kind = MountKind::Volume { name, labels, no_copy: false, subpath: String::new() };
+    Mount::new("/data".to_owned(), false, kind)
 }
 
 pub(crate) fn service(id: u128, name: &str) -> Service {

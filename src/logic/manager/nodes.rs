@@ -174,7 +174,8 @@ impl Manager {
             }
             committed.node(*id).is_none_or(|node| node.description != *description)
         });
-        self.write_own(now, changes);
+        let claims = self.obsolete_claims(now, &changes);
+        self.write_own(now, [changes, claims].concat());
     }
 
     /// The evidence says something else of a node than before.

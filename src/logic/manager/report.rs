@@ -3,7 +3,8 @@
 //! A state before `Running` is logged only after a second in it: most tasks pass through them
 //! faster, and a state that is lost with the manager is told again by the worker. Everything else
 //! is gathered for [`Config::report_batch`](super::io::Config) and logged together. That an address
-//! is free again goes along with whatever is written next, or waits for [`CLEANED_WAIT`].
+//! is free again goes along with whatever is written next, or waits for [`CLEANED_WAIT`]. A state
+//! that an update waits for is logged at once, because the wait would add to the downtime.
 //!
 //! **Invariant:** what was told is kept until it is committed.
 
@@ -15,7 +16,7 @@ use super::{Lead, Leads, Manager};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::orchestrator;
-use crate::logic::store::Effect;
+use crate::logic::store::{Effect, Store};
 use crate::model::entry::Change;
 use crate::model::object::{Object, ObjectId};
 use crate::model::task::{Task, TaskState, TaskStatus};
@@ -126,6 +127,19 @@ pub(super) fn bounded(mut status: TaskStatus) -> TaskStatus {
     status
 }
 
+/// Whether another task of the slot waits for this one to reach `state`: the old task of an update
+/// for its successor to be prepared, or the successor for the old task to stop.
+fn advances_handover(store: &Store, task: &Task, state: TaskState) -> bool {
+    let prepared = state == TaskState::Ready && task.desired == TaskState::Ready;
+    let stopped = state.is_terminal() && !task.is_wanted();
+    let waits = |other: &Arc<Task>| other.id != task.id && other.is_active();
+    (prepared || stopped)
+        && match task.node.filter(|_| task.slot == 0) {
+            Some(node) => store.tasks_of_global(task.service, node).any(waits),
+            None => store.tasks_of_slot(task.service, task.slot).any(waits),
+        }
+}
+
 impl Manager {
     /// A worker tells.
     pub(super) fn report(&mut self, now: Now, node: NodeId, report: Report) {
@@ -165,7 +179,11 @@ impl Manager {
             return;
         }
         let early = status.state < TaskState::Running;
-        let wait = if early { EARLY_STATE_WAIT } else { self.config.report_batch };
+        let wait = match early {
+            _ if advances_handover(&self.lead.planned, task, status.state) => Span::ZERO,
+            true => EARLY_STATE_WAIT,
+            false => self.config.report_batch,
+        };
         if let Some(told) = self.tell(now, node, id, wait) {
             if told.is_early() {
                 told.due = now.mono + wait;

@@ -9,7 +9,7 @@
 //!        parallelism=1 order=start-first action=pause|continue|rollback constraint=a==b memory=N
 //!        retried=true mode=global env=K=V
 //! update S … | scale S N | rollback S | rm S
-//! run all | run S.N | early S.N | crash S.N (nothing is cleaned) | cleaned all
+//! run all | run S.N | early S.N | prepared S.N | crash S.N (nothing is cleaned) | cleaned all
 //! fail S.N text | reject S.N text | exit S.N | stop S.N | gone all
 //! advance SECONDS | ps S | service S | full | space | restart | leases
 //! history LIMIT [stale|rebalance] (with an old version; with moves for the spread)
@@ -293,6 +293,7 @@ impl Lab {
         match (word, target) {
             ("run", "all") => self.run_all(),
             ("gone", "all") => self.gone_all(),
+            ("prepared", task) => self.told(self.task(task).id, TaskState::Ready, "prepared", ""),
             ("early", task) => self.report(task, TaskState::Preparing, "preparing", ""),
             ("crash", task) => {
                 let status = status(TaskState::Failed, self.wall().wall, "started");

@@ -1,18 +1,39 @@
-//! Releases volume claims at the user's request.
+//! Drops volume claims: at the user's request, and when a node has deleted the volume.
 
 use super::Manager;
 use super::command::Asked;
 use super::io::CommandError;
 use crate::base::id::RequestId;
 use crate::base::time::Now;
-use crate::model::object::ObjectId;
+use crate::logic::orchestrator::{self, Draft};
+use crate::model::entry::{Change, Precondition};
+use crate::model::object::{Object, ObjectId};
 use crate::model::volume::RESOURCE_KIND;
 
 impl Manager {
     pub(super) fn release_volume(&mut self, now: Now, request: RequestId, name: &str) -> Asked {
-        let resource = self.lead.planned.resource_named(RESOURCE_KIND, name);
-        let resource = resource
-            .ok_or_else(|| CommandError::NotFound(format!("no node holds volume {name:?}")))?;
-        self.remove(now, request, ObjectId::Resource(resource.id), resource.meta.version)
+        let lead = &self.lead;
+        let record = lead.planned.resource_named(RESOURCE_KIND, name).ok_or_else(|| {
+            CommandError::NotFound(format!(
+                "no service has claimed volume {name:?}: see 'skep volume ls --cluster'"
+            ))
+        })?;
+        let current = Precondition::Version(ObjectId::Resource(record.id), record.meta.version);
+        let mut draft = Draft::new(&lead.planned, &lead.nodes, &mut self.rng, now);
+        orchestrator::release_volume(&mut draft, name).map_err(CommandError::Conflict)?;
+        let changes = draft.into_changes();
+        self.write_asked(now, request, vec![current], changes)?;
+        Ok(None)
+    }
+
+    /// The changes that drop the claims which these new node descriptions make obsolete.
+    pub(super) fn obsolete_claims(&mut self, now: Now, described: &[Change]) -> Vec<Change> {
+        let mut draft = Draft::new(&self.lead.planned, &self.lead.nodes, &mut self.rng, now);
+        for change in described {
+            if let Change::Put(Object::Node(node)) = change {
+                orchestrator::drop_obsolete_claims(&mut draft, node);
+            }
+        }
+        draft.into_changes()
     }
 }

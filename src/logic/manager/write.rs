@@ -162,13 +162,16 @@ impl Manager {
                 lead.dirty.extend(lead.planned.services().map(|service| service.id));
             }
             // No service's tasks hang on these: a spec names them before it is accepted.
-            Effect::Secret(_) | Effect::Config(_) | Effect::Resource(_) => {}
+            Effect::Secret(_) | Effect::Config(_) => {}
+            // A volume claim may have changed.
+            Effect::Resource(_) | Effect::Remove(ObjectId::Resource(_)) => {
+                lead.dirty.extend(&lead.waiting);
+            }
             Effect::Remove(
                 ObjectId::Cluster(_)
                 | ObjectId::Network(_)
                 | ObjectId::Secret(_)
-                | ObjectId::Config(_)
-                | ObjectId::Resource(_),
+                | ObjectId::Config(_),
             ) => {}
         }
     }

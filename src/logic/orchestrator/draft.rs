@@ -7,18 +7,20 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::jobs;
-use crate::base::id::{NodeId, ServiceId, TaskId};
+use crate::base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::allocator::{self, Picker};
+use crate::logic::allocator::Picker;
 use crate::logic::scheduler::constraint::Constraint;
-use crate::logic::scheduler::{self, Nodes, Overlay};
+use crate::logic::scheduler::{Nodes, Overlay};
 use crate::logic::store::Store;
 use crate::model::entry::Change;
 use crate::model::node::{Node, NodeState};
 use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::service::{Mode, Service};
+use crate::model::resource::Resource;
+use crate::model::service::{Labels, Mode, Service};
 use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::model::volume::{self, VolumeRecord};
 
 /// One place for a task of a service: a slot number, or a node in a global service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,16 +53,12 @@ pub struct Draft<'a> {
     /// `None`: removed.
     tasks: BTreeMap<TaskId, Option<Task>>,
     service: Option<Service>,
+    /// By volume name. An empty record is removed.
+    volumes: BTreeMap<String, VolumeRecord>,
     nodes: Option<Overlay<'a>>,
-    picker: Picker,
+    pub(super) picker: Picker,
     /// Until a task is changed.
     slots: Option<Rc<Slots>>,
-}
-
-/// Where the task of a slot was last, and what of the slot is still there.
-struct Home {
-    node: NodeId,
-    tasks: Vec<Task>,
 }
 
 impl<'a> Draft<'a> {
@@ -75,6 +73,7 @@ impl<'a> Draft<'a> {
             index: store.index() + 1,
             tasks: BTreeMap::new(),
             service: None,
+            volumes: BTreeMap::new(),
             nodes: None,
             picker: Picker::default(),
             slots: None,
@@ -111,6 +110,12 @@ impl<'a> Draft<'a> {
     /// The service that is worked on.
     pub(super) fn service(&self) -> &Service {
         self.service.as_ref().expect("reconcile sets the service first")
+    }
+
+    /// The service of a task, also in a draft that works on no particular service.
+    pub(super) fn service_of(&self, task: &Task) -> Option<&Service> {
+        let own = self.service.as_ref().filter(|service| service.id == task.service);
+        own.or_else(|| self.store.service(task.service).map(AsRef::as_ref))
     }
 
     pub(super) fn service_mut(&mut self) -> &mut Service {
@@ -282,98 +287,19 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// Gives addresses and nodes to the service's tasks that have none; true when one still waits.
-    pub(super) fn place_tasks(&mut self) -> bool {
-        let slots = self.slots();
-        let all = || slots.held.values().flatten().copied();
-        let waiting = |task: &Task| task.status.state < TaskState::Assigned && task.is_wanted();
-        let mut ids: Vec<TaskId> = all().filter(|id| self.task(*id).is_some_and(waiting)).collect();
-        ids.sort_by_key(|id| self.task(*id).map(age));
-        if let Err(err) = self.lease_vips() {
-            for id in &ids {
-                self.wait(*id, TaskState::New, "created", err.clone());
-            }
-            return true;
-        }
-        if ids.is_empty() {
-            return false;
-        }
-        let mut homes: BTreeMap<u64, Home> = BTreeMap::new();
-        if scheduler::stays_at_home(&self.service().spec.task) {
-            for task in all().filter_map(|id| self.task(id)) {
-                let Some(node) = task.node else { continue };
-                let home = homes.entry(task.slot).or_insert(Home { node, tasks: Vec::new() });
-                home.node = node;
-                if !task.status.state.is_terminal() {
-                    home.tasks.push(task.clone());
-                }
-            }
-            homes.values_mut().for_each(|home| home.tasks.retain(|it| it.node == Some(home.node)));
-        }
-        // Desired states have changed since the nodes were last counted.
+    /// Makes [`Self::nodes`] reflect the desired states that have changed since its first call.
+    pub(super) fn recount_nodes(&mut self) {
         self.nodes = None;
-        let mut waits = false;
-        for id in ids {
-            waits |= !self.place(id, &homes);
-        }
-        waits
     }
 
-    /// The service's virtual addresses, one for each network that it is on.
-    fn lease_vips(&mut self) -> Result<(), String> {
-        let mut picker = self.picker.clone();
-        let vips = allocator::vips(self.store, &mut picker, self.service());
-        let vips = vips.map_err(|error| error.to_string())?;
-        self.picker = picker;
-        if self.service().vips != vips {
-            self.service_mut().vips = vips;
-        }
-        Ok(())
+    /// The claims on a named volume.
+    pub(super) fn volume(&self, name: &str) -> VolumeRecord {
+        self.volumes.get(name).cloned().unwrap_or_else(|| self.store.volume(name))
     }
 
-    fn place(&mut self, id: TaskId, homes: &BTreeMap<u64, Home>) -> bool {
-        let Some(mut task) = self.task(id).cloned() else { return true };
-        let wall = self.now.wall;
-        if let Err(error) = allocator::addresses(self.store, &mut self.picker, &mut task) {
-            self.wait(id, TaskState::New, "created", error.to_string());
-            return false;
-        }
-        let placed = match task.node {
-            Some(node) => {
-                let placed = self.nodes().confirm(node, &mut task);
-                placed.map(|_| scheduler::MESSAGE_CONFIRMED)
-            }
-            None => {
-                let home = homes.get(&task.slot);
-                let waits = home.filter(|home| self.fits_without(&task, &home.tasks));
-                let placed = match waits {
-                    // What it is to go on with is there, and only those before it are in the way.
-                    Some(home) => self.nodes().confirm(home.node, &mut task),
-                    None => self.nodes().place(&mut task, home.map(|home| home.node)),
-                };
-                placed.map(|_| scheduler::MESSAGE_ASSIGNED)
-            }
-        };
-        let ok = placed.is_ok();
-        match placed {
-            Ok(message) => task.status = status(TaskState::Assigned, wall, message),
-            Err(err) => wait(&mut task, TaskState::Pending, scheduler::MESSAGE_PENDING, err, wall),
-        }
-        self.put(id, Some(task));
-        ok
-    }
-
-    /// Whether the task finds its place where these are, once they are gone.
-    pub(super) fn fits_without(&mut self, task: &Task, others: &[Task]) -> bool {
-        let nodes: Vec<NodeId> = others.iter().filter_map(|other| other.node).collect();
-        self.nodes().has_place_without(&nodes, task, others)
-    }
-
-    fn wait(&mut self, id: TaskId, state: TaskState, message: &str, err: String) {
-        let wall = self.now.wall;
-        if let Some(task) = self.edit(id) {
-            wait(task, state, message, err, wall);
-        }
+    /// Replaces the claims on a named volume.
+    pub(super) fn set_volume(&mut self, name: &str, record: VolumeRecord) {
+        self.volumes.insert(name.to_owned(), record);
     }
 
     /// Drops the tasks to be removed of which a worker holds nothing but perhaps a log, and those
@@ -405,10 +331,14 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// What is to be written: the service first, then tasks, without what is as it was.
+    /// What is to be written: volume claims, the service, then tasks, without what is as it was.
+    /// The changes may be split over several entries, and a claim must not come after its task.
     #[must_use]
     pub fn into_changes(self) -> Vec<Change> {
         let mut changes = Vec::new();
+        for (name, record) in self.volumes {
+            changes.extend(volume_change(self.store, self.rng, name, &record));
+        }
         if let Some(service) = self.service
             && let Some(stored) = self.store.service(service.id)
             && stored.as_ref() != &service
@@ -427,6 +357,23 @@ impl<'a> Draft<'a> {
     }
 }
 
+fn volume_change(store: &Store, rng: &mut Rng, name: String, new: &VolumeRecord) -> Option<Change> {
+    let stored = store.resource_named(volume::RESOURCE_KIND, &name);
+    if new.claims.is_empty() {
+        return stored.map(|it| Change::Remove(ObjectId::Resource(it.id)));
+    }
+    // The number of claims and the length of their names are bounded, so the record fits.
+    let payload = new.encode().ok().filter(|new| stored.is_none_or(|it| it.payload != *new))?;
+    Some(Change::Put(Object::Resource(Box::new(Resource {
+        id: stored.map_or_else(|| ResourceId::new(rng.next_u128()), |it| it.id),
+        meta: Meta::default(),
+        kind: volume::RESOURCE_KIND.to_owned(),
+        name,
+        labels: Labels::new(),
+        payload,
+    }))))
+}
+
 /// Whether the node fulfils all constraints.
 pub(super) fn fulfils(node: &Node, constraints: &[String]) -> bool {
     constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
@@ -434,16 +381,8 @@ pub(super) fn fulfils(node: &Node, constraints: &[String]) -> bool {
 
 /// The order in which tasks of a slot were made; those of an older spec are older whatever the
 /// wall clock did in between.
-fn age(task: &Task) -> (u64, Wall, Option<Wall>) {
+pub(super) fn age(task: &Task) -> (u64, Wall, Option<Wall>) {
     (task.spec_version, task.meta.created, task.not_before)
-}
-
-/// Says why a task waits, unless it says so already.
-fn wait(task: &mut Task, state: TaskState, message: &str, err: String, wall: Wall) {
-    if task.status.state != state || task.status.err != err {
-        task.status = status(state, wall, message);
-        task.status.err = err;
-    }
 }
 
 /// A status without anything special.

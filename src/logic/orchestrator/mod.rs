@@ -11,16 +11,19 @@
 mod adopt;
 mod draft;
 mod global;
+mod handover;
 pub mod jobs;
 mod nodes;
 #[cfg(test)]
 mod place_tests;
+mod placement;
 mod reaper;
 mod replicated;
 mod restart;
 #[cfg(test)]
 mod tests;
 mod update;
+mod volumes;
 #[cfg(test)]
 mod walk_tests;
 
@@ -32,6 +35,7 @@ pub use self::draft::{Draft, SlotKey};
 pub use self::nodes::{ORPHAN_AFTER, concerned, ended, move_task, orphan_all};
 pub use self::reaper::limit as history_limit;
 pub use self::restart::{BACKOFF_MAX, is_early_end};
+pub use self::volumes::{drop_obsolete_claims, release as release_volume};
 
 use crate::base::id::{ServiceId, TaskId};
 use crate::base::time::Time;
@@ -103,13 +107,15 @@ pub fn reconcile(draft: &mut Draft<'_>, service: &Service, memory: &mut Memory) 
         Mode::ReplicatedJob { max_concurrent, total } => jobs::run(draft, max_concurrent, total),
         Mode::GlobalJob => jobs::run_everywhere(draft),
     }
+    volumes::reconcile_claims(draft);
     if !service.spec.mode.is_job() {
         update::advance(draft, &mut memory.update, wake);
         restart::retry(draft);
+        handover::discard_successors(draft);
     }
+    looked.waits = placement::place_tasks(draft);
+    update::park_unplaced(draft, memory.update.as_mut(), wake);
     restart::promote(draft, memory, wake);
-    looked.waits = draft.place_tasks();
-    update::make_room(draft, memory.update.as_ref());
     nodes::end_moves(draft, memory);
     reaper::reap(draft);
     draft.finish_removed(service.id);

@@ -11,20 +11,22 @@
 //! task that is outdated, or was not seen started, is to stop at once. The replacement of a task
 //! with `on_disconnect=stop` is made at once, too, but does not start before the worker's lease
 //! and a margin are over: then the lost one is dead.
+//! A task on the node that holds its volume stays wanted, even if outdated. Its replacement waits
+//! for that node and shows why.
 //! The place of a task of a global service is its node, so it has nowhere else to go and stays.
 //! As in Swarm, a task whose policy is never to be replaced is not replaced here either.
 //!
 //! **Invariant** (after each look, for each slot): at most one wanted, unfinished, up-to-date task
 //! is without a node or on one that is `Ready`; at most one more is on a node that is `Down` or
 //! `Unknown`. One that is outdated, or is being moved, is there besides only while what replaces it
-//! does not run: in a start-first update and in a move.
+//! does not run: in an update and in a move.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Memory;
 use super::draft::{Draft, SlotKey, fulfils};
-use super::restart;
+use super::{handover, restart, volumes};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Time};
 use crate::logic::scheduler;
@@ -151,7 +153,8 @@ fn constraints_hold(draft: &Draft<'_>, node: &Node, task: &Task) -> bool {
 fn has_room(draft: &Draft<'_>, node: &Arc<Node>, task: &Task) -> bool {
     let resources = &task.spec.resources;
     let power = (resources.reserve_nano_cpus, resources.reserve_memory_bytes);
-    let others = || draft.store.tasks_of_node(node.id).filter(|task| task.is_active());
+    let holds = |task: &&Arc<Task>| task.is_active() && !handover::is_standby(draft.store, task);
+    let others = || draft.store.tasks_of_node(node.id).filter(holds);
     let nothing = power == (0, 0) && resources.reserve_generic.is_empty();
     nothing || scheduler::still_has(node, others(), task.id)
 }
@@ -173,7 +176,7 @@ pub(super) fn was_unfit(task: &Task) -> bool {
 }
 
 /// Gives a task that leaves its node a successor, unless its slot has another one.
-fn succeed(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], delay: Span) {
+pub(super) fn succeed(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], delay: Span) {
     let service = draft.service();
     let other = |task: &Task| task.is_active() && !draft.is_outdated(task) && !draft.is_lost(task);
     let other = ids.iter().any(|id| draft.task(*id).is_some_and(other));
@@ -255,7 +258,10 @@ fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: 
     if !global && !restart::may_move(draft.service()) {
         return;
     }
-    for it in lost().filter(|it| it.outdated) {
+    // Where the data is on the lost node, the task that runs there is the best one to have.
+    let pinned = |it: &Held| draft.task(it.id).is_some_and(|it| handover::is_serving(draft, it));
+    let pinned = lost().rfind(|it| pinned(it)).map(|it| it.id);
+    for it in lost().filter(|it| it.outdated && Some(it.id) != pinned) {
         // On its return a new one is wanted in any case.
         draft.want(it.id, TaskState::Shutdown);
     }
@@ -267,7 +273,8 @@ fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: 
     }
     // The last one that runs there stays, in case it comes back soon.
     let stay = lost().rfind(|it| it.state >= TaskState::Starting && !it.outdated);
-    for it in lost().filter(|it| stay.is_none_or(|stay| stay.id != it.id)) {
+    let stay = pinned.or(stay.map(|it| it.id));
+    for it in lost().filter(|it| Some(it.id) != stay) {
         draft.want(it.id, TaskState::Shutdown);
     }
     memory.replaced.extend(lost().map(|it| it.id));
@@ -312,6 +319,11 @@ pub(super) fn before(draft: &Draft<'_>, memory: &mut Memory, ids: &[TaskId]) -> 
         let live = task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
         let alone = stops_alone(task);
         let lost = draft.is_lost(task);
+        let silent = task.node.is_some_and(|node| draft.state(node) != NodeState::Ready);
+        if live && silent && volumes::is_on_claimed_node(draft, task) {
+            // The successor needs the same node, where this task may still be writing.
+            return Before::Stops { alone: true };
+        }
         // One that is wanted but not heard of is replaced when it is certainly dead.
         let unsure = task.node.is_some_and(|node| draft.state(node) == NodeState::Unknown);
         let unheard = lost || (unsure && !draft.is_outdated(task));
@@ -398,10 +410,13 @@ pub(super) fn end_moves(draft: &mut Draft<'_>, memory: &mut Memory) {
 
 /// Gives up what a node holds that was removed, or was down for so long that it is not expected
 /// back: the store's tasks on it are orphaned and their addresses are free. Those of a global service
-/// that only wait for it hold nothing there.
+/// that only wait for it hold nothing there. A task whose data is on a node that may still return is
+/// kept, because nothing can replace it.
 pub fn orphan_all(draft: &mut Draft<'_>, node: NodeId) {
     let placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned;
-    let there = draft.store.tasks_of_node(node).filter(placed);
+    let member = draft.store.node(node).is_some();
+    let kept = |task: &Task| member && task.is_active() && volumes::is_on_claimed_node(draft, task);
+    let there = draft.store.tasks_of_node(node).filter(placed).filter(|task| !kept(task));
     let ids: Vec<TaskId> = there.map(|task| task.id).collect();
     for id in ids {
         draft.orphan(id);

@@ -15,7 +15,7 @@ use crate::model::network::GWBRIDGE;
 use crate::model::node::NodeState;
 use crate::model::object::Object;
 use crate::model::resource::Generic;
-use crate::model::service::{Mode, Mount, MountKind, NetworkAttachment, Service};
+use crate::model::service::{Mode, Mount, NetworkAttachment, Service};
 use crate::model::task::{Task, TaskState};
 
 const SERVICE: ServiceId = ServiceId::new(1);
@@ -89,19 +89,12 @@ impl Lab {
     }
 }
 
-fn volume(service: &mut Service, name: &str) {
-    let (name, labels) = (name.to_owned(), BTreeMap::new());
-    let kind = MountKind::Volume { name, labels, no_copy: false, subpath: String::new() };
-    let mount = Mount::new("/data".to_owned(), false, kind);
-    service.spec.task.container.mounts = vec![mount];
-}
-
 #[test]
 fn a_task_with_a_named_volume_comes_back_to_its_slots_node() {
     // Without one they come to the nodes with fewest tasks.
     for (name, comes_back) in [("data", true), ("", false)] {
         let mut lab = Lab::new(|service| {
-            volume(service, name);
+            service.spec.task.container.mounts = vec![fixture::volume(name, &[])];
             service.spec.mode = Mode::Replicated { replicas: 3 };
         });
         let before: Vec<(u64, u128)> = lab.slots().into_iter().collect();
@@ -124,6 +117,25 @@ fn a_task_with_a_named_volume_comes_back_to_its_slots_node() {
         assert_eq!(after.len(), 3);
         let back = before.iter().filter(|(slot, node)| after[slot] == *node).count();
         assert_eq!(back == 3, comes_back, "{name}: {before:?} {after:?}");
+    }
+}
+
+#[test]
+fn a_writer_joins_the_service_that_reads_its_volume() {
+    for node in 1..=3 {
+        let mut lab = Lab::new(|service| service.spec.mode = Mode::Replicated { replicas: 0 });
+        let mut reader = fixture::service(2, "reader");
+        let mount = Mount { read_only: true, ..fixture::volume("pages", &[]) };
+        reader.spec.task.container.mounts = vec![mount];
+        let mut task = Task { node: Some(NodeId::new(node)), slot: 9, ..fixture::task(9, 2) };
+        task.status.state = TaskState::Assigned;
+        let mut writer = fixture::service(1, "web");
+        writer.spec.task.container.mounts = vec![fixture::volume("pages", &[])];
+        let services = [reader, writer].map(|service| Object::Service(Box::new(service)));
+        let objects = services.into_iter().chain([Object::Task(Box::new(task))]);
+        lab.write(objects.map(Change::Put).collect());
+        lab.look();
+        assert_eq!(lab.slots()[&1], node);
     }
 }
 

@@ -4,8 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::draft::{Draft, SlotKey};
+use super::volumes;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
+use crate::logic::volumes::named_mounts;
 use crate::model::task::TaskState;
 
 /// Scales up into the lowest free slots; down from the nodes that hold most, what does not run
@@ -22,7 +24,15 @@ pub(super) fn scale(draft: &mut Draft<'_>, replicas: u64) {
         }
     } else if have > replicas {
         let surplus = usize::try_from(have - replicas).unwrap_or(usize::MAX);
-        for key in surplus_slots(draft, slots, surplus) {
+        let per_slot = named_mounts(&draft.service().spec.task).any(|mount| mount.is_per_slot());
+        let removed = if per_slot {
+            // The remaining slots are those that a recreated service would have.
+            slots.keys().rev().take(surplus).copied().collect()
+        } else {
+            let kept = slot_with_original_data(draft, slots).filter(|_| replicas > 0);
+            surplus_slots(draft, slots, surplus, kept)
+        };
+        for key in removed {
             for id in slots.get(&key).into_iter().flatten() {
                 draft.want(*id, TaskState::Remove);
             }
@@ -30,14 +40,26 @@ pub(super) fn scale(draft: &mut Draft<'_>, replicas: u64) {
     }
 }
 
+/// The slot that uses the volume which the service had as a single replica.
+fn slot_with_original_data(
+    draft: &Draft<'_>,
+    slots: &BTreeMap<SlotKey, Vec<TaskId>>,
+) -> Option<SlotKey> {
+    let tasks = slots.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (*key, *id)));
+    let tasks = tasks.filter_map(|(key, id)| Some((key, draft.task(id)?)));
+    let holders = tasks.filter(|(_, it)| it.is_active() && volumes::has_original_data(draft, it));
+    holders.min_by_key(|(key, task)| (Reverse(task.status.state), *key)).map(|(key, _)| key)
+}
+
 /// What scale-down takes: what does not run first, so that as many as are wanted go on, then from the
 /// node that holds most, then the highest slot. (Swarmkit looks at the nodes first, and may stop one that
 /// runs for one that never will.) Each node offers its worst slot; the best offer is taken, and that
-/// node holds one less.
+/// node holds one less. The slot `kept` is never taken.
 fn surplus_slots(
     draft: &Draft<'_>,
     slots: &BTreeMap<SlotKey, Vec<TaskId>>,
     surplus: usize,
+    kept: Option<SlotKey>,
 ) -> Vec<SlotKey> {
     let mut on_node: BTreeMap<Option<NodeId>, Vec<(Reverse<bool>, SlotKey)>> = BTreeMap::new();
     for (key, ids) in slots {
@@ -61,7 +83,9 @@ fn surplus_slots(
     let mut taken = Vec::with_capacity(surplus);
     while taken.len() < surplus {
         let Some((_, _, Reverse(key), node)) = offers.pop_first() else { break };
-        taken.push(key);
+        if Some(key) != kept {
+            taken.push(key);
+        }
         if let Some(held) = on_node.get_mut(&node) {
             held.pop();
             offers.extend(offer(node, held));

@@ -14,13 +14,15 @@
 
 use super::draft::{Draft, SlotKey};
 use super::nodes::{self, Before};
-use super::{Memory, Wake, jobs, reaper, update};
+use super::{Memory, Wake, handover, jobs, reaper, update};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time, Wall};
+use crate::logic::volumes::exclusive_volume;
 use crate::model::service::{RestartCondition, Service};
 use crate::model::task::{Task, TaskState};
 
-/// A successor does not wait longer for the task before it to stop.
+/// A successor does not wait longer for the task before it to stop, unless it needs that task's
+/// volume, ports or reservations.
 pub(super) const OLD_TASK_WAIT: Span = Span::from_secs(60);
 
 /// A task that ran this long after it was wanted running did not fail at its start.
@@ -75,7 +77,7 @@ pub(super) fn replace_ended(draft: &mut Draft<'_>, memory: &mut Memory, wake: &m
     }
 }
 
-/// Goes on with slots in which the new task of a start-first update has ended and the old one is
+/// Goes on with slots in which the new task of an update has ended and the old one is
 /// still there.
 pub(super) fn retry(draft: &mut Draft<'_>) {
     if update::is_paused(draft.service()) {
@@ -223,6 +225,12 @@ fn due(draft: &Draft<'_>, memory: &mut Memory, task: &Task) -> Time {
     *memory.starts.entry(task.id).or_insert_with(|| draft.now.mono + left())
 }
 
+/// Whether the task must never run beside another one of its slot.
+fn conflicts_with_slot(draft: &mut Draft<'_>, task: &Task) -> bool {
+    exclusive_volume(&task.spec, draft.service().spec.mode).is_some()
+        || (task.is_assigned() && !draft.nodes().has_own_room(task))
+}
+
 /// Lets successors run whose delay is over.
 pub(super) fn promote(draft: &mut Draft<'_>, memory: &mut Memory, wake: &mut Wake) {
     let slots = draft.slots();
@@ -233,16 +241,27 @@ pub(super) fn promote(draft: &mut Draft<'_>, memory: &mut Memory, wake: &mut Wak
                 task.desired < TaskState::Running && !ended && !draft.is_lost(task)
             };
             let Some(task) = draft.task(*id).filter(waits).cloned() else { continue };
-            let due = due(draft, memory, &task);
+            let mut due = due(draft, memory, &task);
             let now = draft.now.mono;
             if now < due {
                 wake.at(due);
                 continue;
             }
+            let old = handover::predecessors(draft, ids, &task);
+            if !old.is_empty() {
+                // The wait for the old task begins when it is asked to stop.
+                due = now;
+                memory.starts.insert(*id, now);
+                let parked = memory.update.as_ref().is_some_and(|update| update.is_parked(*key));
+                if parked || !handover::take_over(draft, &task, &old) {
+                    continue;
+                }
+            }
             let leaving = slots.leaving.get(key).into_iter().flatten();
-            let others: Vec<TaskId> = leaving.chain(ids).copied().collect();
+            let others: Vec<TaskId> = leaving.chain(ids).copied().filter(|it| it != id).collect();
             match nodes::before(draft, memory, &others) {
                 Before::Stops { alone: true } => {}
+                Before::Stops { alone: false } if conflicts_with_slot(draft, &task) => {}
                 Before::Stops { alone: false } if now < due + OLD_TASK_WAIT => {
                     wake.at(due + OLD_TASK_WAIT);
                 }

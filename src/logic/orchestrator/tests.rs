@@ -10,17 +10,20 @@
 //! node a active|pause|drain|small (memory)|gpu|tty|label (disk=ssd)|ready|unknown|down|gone|orphan
 //! service replicas=2 image=i mode=global condition=none|on-failure delay=5 attempts=3 window=60
 //!         parallelism=1 wait=5 monitor=5 action=pause|continue|rollback ratio=50 (%) order=start-first
-//!         back=pause|continue (action of a rollback) constraint=a==b max=1 memory=N gpu=N device=PATH port=N (of the node) volume=NAME
+//!         back=pause|continue (action of a rollback) constraint=a==b max=1 memory=N gpu=N device=PATH port=N (of the node)
+//!         volume=NAME[:ro|:unpinned|:shareable|:nfs][,NAME…]
 //!         job=2/5 (at once/in all) mode=global-job disconnect=stop network=N|none
 //! adopt N failed running (task N failed and its successor, made by its worker, runs)
 //! move N (to a better node)
 //! rollback | remove | forget (what is held in memory) | clock SECONDS (wall clock, ahead or back)
 //! workers SECONDS (how far their wall clocks are off)
 //! is N… starting|running|complete|failed|rejected|shutdown | hold N… failed (its address is not yet free)
-//! run (all that are wanted) | stop (all that are to stop) | advance SECONDS | ps
+//! claim VOLUME NODE (of another service) | release VOLUME | has NODE VOLUME|- [remote] | level N
+//! prepare (all successors in an update) | run (all that are wanted) | stop (all that are to stop) | advance SECONDS | ps
 //! ```
 
 mod invariants;
+mod volumes;
 mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +41,7 @@ use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
 use crate::logic::scheduler::Nodes;
 use crate::logic::store::{OWN_REQUEST, Store};
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::entry::{Change, Entry};
 use crate::model::node::{Availability, NodeState};
 use crate::model::object::{Object, ObjectId};
@@ -142,7 +146,8 @@ impl Lab {
                 return self.check();
             }
             self.show(&changes);
-            let again = changes.iter().any(is_looked_at);
+            let due = self.wake.is_some_and(|at| at <= self.now);
+            let again = due || changes.iter().any(is_looked_at);
             self.write(changes);
             if !again {
                 return self.check();
@@ -181,6 +186,11 @@ impl Lab {
                 }
                 Change::Remove(ObjectId::Task(id)) => {
                     writeln!(self.text, "-{}", self.numbers[id]).unwrap();
+                }
+                Change::Put(Object::Resource(record)) => self.show_claims(record),
+                Change::Remove(ObjectId::Resource(id)) => {
+                    let name = &self.store.resource(*id).unwrap().name;
+                    writeln!(self.text, "volume {name}: no claims").unwrap();
                 }
                 other => panic!("the orchestrator does not write {other:?}"),
             }
@@ -246,6 +256,10 @@ impl Lab {
         let id = node_id(name);
         let mut node = fixture::node(id.0.0);
         node.description.memory_bytes = 100;
+        node.description.feature_level = Some(FEATURE_LEVEL);
+        node.description.hostname = name.to_owned();
+        node.description.volumes =
+            self.store.node(id).and_then(|it| it.description.volumes.clone());
         node.spec.labels = [("name".to_owned(), name.to_owned())].into();
         match word {
             "gone" => return self.write(vec![Change::Remove(ObjectId::Node(id))]),
@@ -303,6 +317,7 @@ impl Lab {
         for task in self.store.tasks().filter(|task| which(self.numbers[&task.id], task)) {
             if state == TaskState::Running {
                 self.invariant_one_runs_with_a_lease(task);
+                self.invariant_a_volume_has_one_writer_on_its_node(task);
             }
             let mut task = task.as_ref().clone();
             task.status = ended(&task, status(state, now, "told"));
@@ -374,6 +389,25 @@ impl Lab {
                     let which = |_, task: &Task| runs(task) && hears(&states, task);
                     self.tell(which, TaskState::Complete, false);
                 }
+            }
+            "prepare" => {
+                let states = self.states.clone();
+                let store = self.store.clone();
+                let which = |_, task: &Task| {
+                    let mut slot = store.tasks().filter(|it| it.slot == task.slot);
+                    let succeeds = slot.any(|it| it.is_active() && it.desired > TaskState::Ready);
+                    let new = succeeds && task.status.state == TaskState::Assigned;
+                    new && task.desired == TaskState::Ready && hears(&states, task)
+                };
+                self.tell(which, TaskState::Ready, false);
+            }
+            "claim" => self.claim(rest),
+            "release" => self.release(rest),
+            "has" => self.report_volume(rest),
+            "level" => {
+                let mut cluster = self.store.cluster().unwrap().as_ref().clone();
+                cluster.feature_level = rest.parse().unwrap();
+                self.put(Object::Cluster(Box::new(cluster)));
             }
             "stop" => {
                 let states = self.states.clone();
@@ -466,7 +500,8 @@ fn line(number: usize, task: &Task) -> String {
     line
 }
 
-fn check(script: &str, file: &expect_test::ExpectFile) {
+fn check(file: &expect_test::ExpectFile) {
+    let script = file.data();
     let mut lab = Lab::new();
     let mut all = String::new();
     for line in script.lines() {
@@ -487,12 +522,12 @@ macro_rules! scripts {
         #[test]
         fn $name() {
             let path = concat!("../../../tests/data/logic/orchestrator/", stringify!($name), ".txt");
-            check(include_str!(concat!("../../../tests/data/logic/orchestrator/", stringify!($name), ".txt")), &expect_file![path]);
+            check(&expect_file![path]);
         }
     )* };
 }
 
 scripts! {
     adoption, attempts, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollout, scale, update_health,
-    update_nodes
+    update_nodes, handover, unplaced, volumes, volumes_scale, volumes_shared
 }

@@ -3,15 +3,17 @@
 //!
 //! Which slots are outdated is seen from the store each time; what is held in memory is which of
 //! them are being replaced, and since when the new tasks run. A new leader begins the watch anew.
+//! [`handover`] decides when the old task of a slot stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::draft::{Draft, SlotKey};
 use super::restart::{ended_by_itself, may_move};
-use super::{Wake, global};
+use super::{Wake, global, handover};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time};
 use crate::logic::allocator;
+use crate::logic::volumes::exclusive_volume;
 use crate::model::service::{
     FailureAction, Mode, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
 };
@@ -28,6 +30,9 @@ pub(super) struct Update {
     total: u64,
     /// Slots being replaced.
     active: BTreeMap<SlotKey, Active>,
+    /// Slots whose new task has no node, or got one and waits for its turn. They do not count toward
+    /// the parallelism, so they block no other slot.
+    parked: BTreeMap<SlotKey, TaskId>,
     /// Slots that were taken on: each is, once.
     taken: BTreeSet<SlotKey>,
     /// Tasks that it made, and since when each runs.
@@ -91,8 +96,11 @@ pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: 
         return;
     }
     current.finish_slots(draft, config, wake);
+    current.admit_parked(draft, config, wake);
+    // A slot that never ran and still has no node does not keep the update open.
+    let blocked = current.parked.keys().any(|key| outdated.contains_key(key));
     current.replace_slots(draft, config, outdated);
-    if current.active.is_empty() {
+    if current.active.is_empty() && !blocked {
         let watch = if config.delay >= config.monitor {
             config.delay + WATCH_AFTER_DELAY
         } else {
@@ -108,44 +116,30 @@ pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: 
     }
 }
 
-/// Where a new task fits only once the old one of its slot is gone, the old one stops, whatever the order says:
-/// they would wait for each other without end (as in Docker, moby#36934). To be called when tasks were placed;
-/// one slot at a time, and not while another one's task is on its way, which may leave room, too.
-pub(super) fn make_room(draft: &mut Draft<'_>, update: Option<&Update>) {
+/// Parks the slots whose new task found no node, and admits parked ones that found one. To be called
+/// after tasks were placed.
+pub(super) fn park_unplaced(draft: &mut Draft<'_>, update: Option<&mut Update>, wake: &mut Wake) {
     let Some(update) = update else { return };
-    let slots = draft.slots();
-    let new: BTreeSet<TaskId> = update.active.values().map(|active| active.task).collect();
-    let on_its_way = |id: &TaskId| {
-        draft.task(*id).is_some_and(|task| {
-            let placed = task.status.state >= TaskState::Assigned;
-            let starts = task.status.state < TaskState::Running && new.contains(id);
-            let live = placed && !task.status.state.is_terminal() && !draft.is_lost(task);
-            live && (!task.is_wanted() || starts)
-        })
-    };
-    let busy = slots.held.iter().filter(|(_, ids)| ids.iter().any(on_its_way));
-    let busy: BTreeSet<_> = busy.map(|(key, _)| *key).collect();
-    // There each slot has a node for itself.
-    let global = draft.service().spec.mode.is_global();
-    if !global && !busy.is_empty() {
-        return;
-    }
-    for (key, active) in update.active.iter().filter(|(key, _)| !busy.contains(key)) {
-        let Some(task) = draft.task(active.task).cloned() else { continue };
-        if !task.is_wanted() || task.status.state != TaskState::Pending {
-            continue;
+    let Update { active, parked, .. } = update;
+    active.retain(|key, active| {
+        let unplaced = |task: &Task| task.is_wanted() && !task.is_assigned();
+        if !draft.task(active.task).is_some_and(unplaced) {
+            return true;
         }
-        let ids = slots.held.get(key).into_iter().flatten().filter(|id| **id != task.id);
-        let old = ids.filter_map(|id| draft.task(*id));
-        let old = old.filter(|old| old.is_active() && draft.is_outdated(old));
-        let old: Vec<Task> = old.cloned().collect();
-        if draft.fits_without(&task, &old) {
-            old.iter().for_each(|old| draft.want(old.id, TaskState::Shutdown));
-            if !global {
-                return;
-            }
-        }
-    }
+        parked.insert(*key, active.task);
+        // Another slot can take its turn.
+        wake.at(draft.now.mono);
+        false
+    });
+    update.admit_parked(draft, current_config(draft), wake);
+}
+
+/// Whether a new task may run beside the one that it replaces. It must not if both would write to
+/// a volume that allows one writer.
+pub(super) fn starts_first(draft: &Draft<'_>) -> bool {
+    let spec = &draft.service().spec;
+    current_config(draft).order == UpdateOrder::StartFirst
+        && exclusive_volume(&spec.task, spec.mode).is_none()
 }
 
 impl Update {
@@ -156,6 +150,7 @@ impl Update {
             spec_version: draft.service().spec_version,
             total: 0,
             active: BTreeMap::new(),
+            parked: BTreeMap::new(),
             taken: BTreeSet::new(),
             made: BTreeMap::new(),
             failed: BTreeSet::new(),
@@ -171,7 +166,11 @@ impl Update {
             let tasks = || ids.iter().filter_map(|id| draft.task(*id));
             if let Some(task) = tasks().find(begun) {
                 update.made.insert(task.id, None);
-                update.active.insert(*key, Active { task: task.id, done: None });
+                if task.desired < TaskState::Running {
+                    update.parked.insert(*key, task.id);
+                } else {
+                    update.active.insert(*key, Active { task: task.id, done: None });
+                }
                 update.taken.insert(*key);
                 total += 1;
             } else if tasks().any(|task| draft.is_outdated(task))
@@ -251,45 +250,63 @@ impl Update {
         });
     }
 
-    /// Takes on as many slots as the parallelism allows.
+    /// Whether the slot's new task must not replace the old one yet.
+    pub(super) fn is_parked(&self, key: SlotKey) -> bool {
+        self.parked.contains_key(&key)
+    }
+
+    fn has_capacity(&self, config: UpdateConfig) -> bool {
+        config.parallelism == 0 || (self.active.len() as u64) < config.parallelism
+    }
+
+    /// Resumes parked slots whose new task has a node or is gone, as far as the parallelism allows.
+    fn admit_parked(&mut self, draft: &Draft<'_>, config: UpdateConfig, wake: &mut Wake) {
+        for (key, id) in self.parked.clone() {
+            let task = draft.task(id).filter(|task| task.is_active());
+            if task.is_none_or(|task| task.is_assigned() && self.has_capacity(config)) {
+                self.parked.remove(&key);
+                self.active.insert(key, Active { task: id, done: None });
+                // The task may be running or gone already, and then no event follows.
+                wake.at(draft.now.mono);
+            }
+        }
+    }
+
+    /// Takes on as many slots as the parallelism allows, and all that have no task on a node.
     fn replace_slots(
         &mut self,
         draft: &mut Draft<'_>,
         config: UpdateConfig,
         outdated: BTreeMap<SlotKey, Vec<TaskId>>,
     ) {
-        let parallelism = match usize::try_from(config.parallelism) {
-            Ok(0) | Err(_) => usize::MAX,
-            Ok(n) => n,
-        };
         for (key, ids) in outdated {
-            if self.taken.contains(&key) {
+            let wanted = || ids.iter().filter_map(|id| draft.task(*id)).filter(|it| it.is_wanted());
+            let unplaced = wanted().next().is_some() && !wanted().any(Task::is_assigned);
+            if self.taken.contains(&key) || !(unplaced || self.has_capacity(config)) {
                 continue;
-            }
-            if self.active.len() >= parallelism {
-                break;
-            }
-            let good = |task: &Task| task.is_wanted() && !draft.is_outdated(task);
-            let good = ids.iter().any(|id| draft.task(*id).is_some_and(good));
-            if good || config.order == UpdateOrder::StopFirst {
-                for id in &ids {
-                    if draft.task(*id).is_some_and(|task| draft.is_outdated(task)) {
-                        draft.want(*id, TaskState::Shutdown);
-                    }
-                }
             }
             self.taken.insert(key);
-            if good {
-                self.last_done = draft.now.mono;
-                continue;
-            }
-            let desired = match config.order {
-                UpdateOrder::StopFirst => TaskState::Ready,
-                UpdateOrder::StartFirst => TaskState::Running,
-            };
-            let task = draft.create(key, desired, Span::ZERO);
+            // The restart policy or a lost node may have given the slot a current task already.
+            let current = |task: &&Task| !draft.is_outdated(task);
+            let existing = wanted().rfind(current).map(|task| task.id);
+            stop_unless_serving(draft, &ids);
+            let task = existing.unwrap_or_else(|| draft.create(key, TaskState::Ready, Span::ZERO));
             self.made.insert(task, None);
-            self.active.insert(key, Active { task, done: None });
+            if unplaced {
+                self.parked.insert(key, task);
+            } else {
+                self.active.insert(key, Active { task, done: None });
+            }
+        }
+    }
+}
+
+/// Stops the outdated tasks of a slot that are not worth keeping until their successor is prepared.
+fn stop_unless_serving(draft: &mut Draft<'_>, slot: &[TaskId]) {
+    for id in slot {
+        let useless = |task: &Task| draft.is_outdated(task) && !handover::is_serving(draft, task);
+        if draft.task(*id).is_some_and(useless) {
+            draft.want(*id, TaskState::Shutdown);
         }
     }
 }
@@ -301,7 +318,7 @@ fn catch_up(draft: &mut Draft<'_>, outdated: BTreeMap<SlotKey, Vec<TaskId>>) {
         let task = ids.last().and_then(|id| draft.task(*id));
         // One beside which a new one was tried stays, because that failed.
         if task.is_some_and(|task| draft.is_outdated(task)) {
-            ids.iter().for_each(|id| draft.want(*id, TaskState::Shutdown));
+            stop_unless_serving(draft, &ids);
             draft.create(key, TaskState::Ready, Span::ZERO);
         }
     }
@@ -362,6 +379,13 @@ fn is_under_way(draft: &Draft<'_>) -> bool {
         | UpdateState::RollbackPaused
         | UpdateState::RollbackCompleted => false,
     })
+}
+
+/// The settings of the update or rollback that was started last.
+fn current_config(draft: &Draft<'_>) -> UpdateConfig {
+    use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
+    let state = draft.service().update_status.as_ref().map(|status| status.state);
+    config(draft, matches!(state, Some(RollbackStarted | RollbackPaused | RollbackCompleted)))
 }
 
 fn config(draft: &Draft<'_>, back: bool) -> UpdateConfig {

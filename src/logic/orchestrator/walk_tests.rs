@@ -30,6 +30,7 @@ fn event(service: BoxedStrategy<String>) -> impl Strategy<Value = Event> {
         2 => service.prop_map(Event::Command),
         4 => command("run"),
         3 => command("stop"),
+        3 => command("prepare"),
         3 => (0..12u8).prop_map(|seconds| Event::Command(format!("advance {seconds}"))),
         3 => (0..8usize, states).prop_map(|(task, state)| Event::Is { task, state }),
         1 => (0..8usize, 1..3usize).prop_map(|(task, n)| Event::Adopt { task, n }),
@@ -91,6 +92,7 @@ fn end(lab: &mut Lab, service: &str) {
     }
     lab.run(service);
     for _ in 0..20 {
+        lab.run("prepare");
         lab.run("stop");
         lab.run("run");
         lab.run("advance 400");
@@ -126,6 +128,7 @@ fn invariant_history_is_bounded(lab: &Lab) {
 
 fn lab(service: &str, events: Vec<Event>) -> Lab {
     let mut lab = Lab::new();
+    lab.run("level 2");
     lab.run("nodes a b c");
     lab.run(service);
     for event in events {
@@ -174,6 +177,17 @@ proptest! {
         replicas in 0..4usize,
     ) {
         walk(events, replicas, "disconnect=stop");
+    }
+
+    #[test]
+    fn a_volume_keeps_one_writer_on_its_node(
+        (more, events) in proptest::sample::select(vec![
+            "volume=data",
+            "volume=data-{{.Task.Slot}} order=start-first",
+            "volume=data-{{.Task.Slot}} port=80",
+        ]).prop_flat_map(|more| (Just(more), events(slots(more)))),
+    ) {
+        walk(events, 1, more);
     }
 
     #[test]

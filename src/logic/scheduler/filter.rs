@@ -8,7 +8,7 @@ use super::{NodeInfo, TASKS_PER_NODE_MAX, platform};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Availability, Node, NodeState};
 use crate::model::schema;
-use crate::model::service::{MountKind, TaskSpec};
+use crate::model::service::TaskSpec;
 use crate::model::task::Task;
 
 /// The most nodes that one explanation names.
@@ -136,16 +136,6 @@ pub(super) fn eligible(info: &NodeInfo, task: &TaskSpec) -> bool {
         && constraints_hold(&info.node, task)
         && platform_fits(&info.node, task)
         && devices_there(&info.node, task)
-}
-
-/// The tasks write to a volume that is there under its name when they come again: they are better
-/// off where they were.
-#[must_use]
-pub fn stays_at_home(task: &TaskSpec) -> bool {
-    task.container.mounts.iter().any(|mount| match &mount.kind {
-        MountKind::Volume { name, .. } => !name.is_empty() && !mount.read_only,
-        MountKind::Bind { .. } | MountKind::BindReadOnly { .. } | MountKind::Tmpfs { .. } => false,
-    })
 }
 
 fn constraints_hold(node: &Node, task: &TaskSpec) -> bool {

@@ -4,13 +4,8 @@
 //! never rebuilt while the manager runs. [`Overlay`] is what a decision works on: the table with
 //! its own placements on top. [`rebalance()`] names a task that would be better off elsewhere.
 //!
-//! Not here: when to schedule, and what a task is. Invariants: the same nodes and task give the
+//! Not here: when to schedule, and where volumes are. Invariants: the same nodes and task give the
 //! same answer; the table is what a walk over the store's tasks would make of it.
-//!
-//! A task that writes to a named volume goes back to the node where its slot was, if it can: the
-//! volume is there. That is a wish and not a filter, as in swarm, where such a task may come to any
-//! node; a user who must have it pins the service with a constraint. A bind mount is no wish either:
-//! its source is the user's, and may be on every node.
 
 pub mod constraint;
 mod filter;
@@ -30,7 +25,7 @@ mod tests;
 #[cfg(test)]
 mod walk_tests;
 
-pub use self::filter::{devices_there, stays_at_home};
+pub use self::filter::devices_there;
 pub use self::info::NodeInfo;
 pub use self::nodes::{Nodes, still_has};
 pub use self::overlay::Overlay;

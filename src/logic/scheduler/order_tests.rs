@@ -21,7 +21,7 @@ fn place(nodes: &Nodes, spread: &[&str], count: u128) -> BTreeMap<u128, u64> {
     for id in 1..=count {
         let mut task = fixture::task(id, 1);
         task.spec.placement.spread = spread.iter().map(|over| (*over).to_owned()).collect();
-        if let Ok(node) = overlay.place(&mut task, None) {
+        if let Ok(node) = overlay.place(&mut task) {
             *got.entry(node.0.0).or_default() += 1;
         }
     }
@@ -92,7 +92,7 @@ fn a_full_branch_leaves_the_rest_to_the_others() {
     let mut counts = BTreeMap::new();
     for id in 1..=203 {
         let mut task = Task { id: TaskId::new(id), ..task.clone() };
-        let placed = overlay.place(&mut task, None);
+        let placed = overlay.place(&mut task);
         let text = "no suitable node (insufficient resources on 3 nodes)";
         match placed {
             Ok(node) => *counts.entry(node.0.0).or_default() += 1,
@@ -134,7 +134,7 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
         nodes
     };
     let choose = |nodes: &Nodes, now: Wall| {
-        let node = Overlay::new(nodes, now).place(&mut fixture::task(99, 1), None);
+        let node = Overlay::new(nodes, now).place(&mut fixture::task(99, 1));
         node.map(|node| node.0.0)
     };
     assert_eq!(choose(&table(count, |_| {}), NOW), Ok(2));
@@ -181,24 +181,4 @@ fn memory_in_use_decides_among_equals_and_is_no_reason_to_refuse() {
     assert_eq!(place(&nodes, &[], 2), got(&[(1, 1), (2, 1)]), "fewer tasks come first");
     nodes.set_memory(NodeId::new(1), 0);
     assert_eq!(place(&nodes, &[], 1), got(&[(1, 1)]));
-}
-
-#[test]
-fn a_task_goes_home_if_it_can() {
-    let tasks = || vec![placed(1, 2), placed(1, 2)];
-    let place = |nodes: &Nodes| {
-        let mut task = fixture::task(9, 1);
-        Overlay::new(nodes, NOW).place(&mut task, Some(NodeId::new(2))).map(|node| node.0.0)
-    };
-    let nodes = Lab::new(vec![node(1), node(2)], tasks()).nodes();
-    assert_eq!(place(&nodes), Ok(2));
-    let mut gone = vec![node(1), node(2)];
-    gone[1].spec.availability = Availability::Drain;
-    assert_eq!(place(&Lab::new(gone, tasks()).nodes()), Ok(1));
-    assert_eq!(place(&Lab::new(vec![node(1)], tasks()).nodes()), Ok(1));
-    let mut nodes = Lab::new(vec![node(1), node(2)], tasks()).nodes();
-    for id in 0..u128::try_from(FAILURES_MAX).unwrap() {
-        nodes.note(&Effect::Task(Arc::new(failed(id, 2, NOW))));
-    }
-    assert_eq!(place(&nodes), Ok(1), "not where it fails");
 }

@@ -3,6 +3,7 @@
 //! Tasks that are alike are placed from one sorted tree of nodes: the first one asks all filters of
 //! all nodes, each further one only those of the node that was chosen before.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::filter::{self, Refusals};
@@ -121,19 +122,18 @@ impl<'a> Overlay<'a> {
         own.unwrap_or_else(|| self.nodes.active(service, node))
     }
 
-    /// Gives the task the best node for it, its `home` if that fits, and what it gets of that node's
-    /// generic resources; or says why there is none, in swarm's words.
+    /// Gives the task the best node for it, and what it gets of that node's generic resources; or
+    /// says why there is none, in swarm's words.
     ///
     /// # Errors
     /// The text for the task's status.
-    pub fn place(&mut self, task: &mut Task, home: Option<NodeId>) -> Result<NodeId, String> {
+    pub fn place(&mut self, task: &mut Task) -> Result<NodeId, String> {
         self.take_back(task.id);
         if self.group.as_ref().is_none_or(|group| !group.is_of(task)) {
             self.group = Some(self.group_of(task));
         }
-        let home = home.filter(|home| self.rank(*home, task).is_some_and(|it| it.failures == 0));
         let Some(group) = &mut self.group else { return Err(String::new()) };
-        let Some(node) = home.or_else(|| group.tree.best()) else {
+        let Some(node) = group.tree.best() else {
             if group.refusal.is_none() {
                 let text = self.refusal(task);
                 if let Some(group) = &mut self.group {
@@ -153,23 +153,71 @@ impl<'a> Overlay<'a> {
         Ok(node)
     }
 
-    /// The same for a task that is to run on this node or nowhere.
+    /// The same for a task that is to run on one of these nodes or nowhere. It may use what the
+    /// `replaced` tasks hold, so it must not start before they have stopped.
     ///
     /// # Errors
     /// The text for the task's status.
-    pub fn confirm(&mut self, node: NodeId, task: &mut Task) -> Result<NodeId, String> {
+    pub fn place_among(
+        &mut self,
+        nodes: &[NodeId],
+        task: &mut Task,
+        replaced: &[TaskId],
+    ) -> Result<NodeId, String> {
         self.take_back(task.id);
-        let of_service = self.active(task.service, node);
         let mut refusals = Refusals::default();
-        match self.info(node) {
-            Some(info) if filter::passes(info, of_service, task) => {
-                self.put_on(node, task);
-                return Ok(node);
-            }
-            Some(info) => refusals.note(info, of_service, task),
-            None => {}
+        let ranked = nodes.iter().filter_map(|node| {
+            // Free resources come first, so that both tasks can run at once if they need to.
+            let (info, of_service) = self
+                .without(*node, task.service, &[])
+                .filter(|(info, of_service)| filter::passes(info, *of_service, task))
+                .or_else(|| self.without(*node, task.service, replaced))?;
+            refusals.note(&info, of_service, task);
+            Some((self.rank_of(&info, of_service, task)?, info.claim(task)))
+        });
+        let best = ranked.min_by_key(|(rank, _)| *rank);
+        let (rank, generic) = best.ok_or_else(|| refusals.explain())?;
+        task.node = Some(rank.node);
+        task.generic = generic.unwrap_or_default();
+        self.count(task);
+        Ok(rank.node)
+    }
+
+    /// Whether a placed task fits on its node beside all other tasks there.
+    #[must_use]
+    pub fn has_own_room(&self, task: &Task) -> bool {
+        let max = task.spec.placement.max_replicas;
+        let node = task.node.and_then(|node| self.without(node, task.service, &[task.id]));
+        node.is_some_and(|(info, of_service)| {
+            info.keeps(task) && info.ports_free(task) && (max == 0 || of_service < max)
+        })
+    }
+
+    /// Whether this version of the task's service has failed so often on the node that other nodes
+    /// are preferred.
+    #[must_use]
+    pub fn keeps_failing(&self, node: NodeId, task: &Task) -> bool {
+        self.nodes.failures(node, task, self.now) > 0
+    }
+
+    /// The node without some tasks of a service, and how many active tasks of the service remain.
+    fn without(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+        tasks: &[TaskId],
+    ) -> Option<(Cow<'_, NodeInfo>, u64)> {
+        let mut info = Cow::Borrowed(self.info(node)?);
+        let mut of_service = self.active(service, node);
+        let counted = tasks.iter().filter_map(|id| match self.tasks.get(id) {
+            Some(own) => own.as_ref(),
+            None => self.nodes.counted(*id).map(AsRef::as_ref),
+        });
+        for task in counted.filter(|task| task.node == Some(node)) {
+            info.to_mut().remove(task);
+            of_service = of_service.saturating_sub(is_active(task).into());
         }
-        Err(refusals.explain())
+        Some((info, of_service))
     }
 
     fn put_on(&mut self, node: NodeId, task: &mut Task) {
@@ -200,8 +248,11 @@ impl<'a> Overlay<'a> {
 
     /// The node's rank for one more such task; `None` when a filter refuses it.
     fn rank(&self, node: NodeId, task: &Task) -> Option<Rank> {
-        let info = self.info(node)?;
-        let of_service = self.active(task.service, node);
+        self.rank_of(self.info(node)?, self.active(task.service, node), task)
+    }
+
+    fn rank_of(&self, info: &NodeInfo, of_service: u64, task: &Task) -> Option<Rank> {
+        let node = info.node.id;
         filter::passes(info, of_service, task).then(|| Rank {
             failures: self.nodes.failures(node, task, self.now),
             of_service,
@@ -239,21 +290,6 @@ impl<'a> Overlay<'a> {
     #[must_use]
     pub fn eligible(&self, node: NodeId, task: &TaskSpec) -> bool {
         self.nodes.infos().get(&node).is_some_and(|info| filter::eligible(info, task))
-    }
-
-    /// Whether one of these nodes takes the task, but only once the `others` are gone from it.
-    pub fn has_place_without(&mut self, nodes: &[NodeId], task: &Task, others: &[Task]) -> bool {
-        let takes = |all: &Self| {
-            let mut ranks = nodes.iter().filter_map(|node| all.rank(*node, task));
-            ranks.any(|rank| rank.failures == 0)
-        };
-        if takes(self) {
-            return false;
-        }
-        others.iter().for_each(|task| self.take_back(task.id));
-        let then = takes(self);
-        others.iter().for_each(|task| self.put(task));
-        then
     }
 
     /// Whether the user lets new tasks come to the node.

@@ -151,7 +151,7 @@ fn candidate(store: &Store, nodes: &Nodes, service: &Service, now: Now) -> Optio
         });
     let (before, _, id) = from?;
     (probe.id, probe.node, probe.generic) = (id, None, Vec::new());
-    let to = overlay.place(&mut probe, None).ok()?;
+    let to = overlay.place(&mut probe).ok()?;
     overlay.take_back(id);
     // Without the task on either node: one less where it is than before.
     let there = overlay.spread_counts(&probe, to);

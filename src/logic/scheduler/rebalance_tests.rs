@@ -280,7 +280,7 @@ proptest! {
             let mut task = lab.store.task(TaskId::new(id)).unwrap().as_ref().clone();
             task.node = None;
             let nodes = lab.nodes.clone();
-            prop_assert!(Overlay::new(&nodes, Wall(0)).place(&mut task, None).is_ok());
+            prop_assert!(Overlay::new(&nodes, Wall(0)).place(&mut task).is_ok());
             lab.put(Object::Task(Box::new(task)));
         }
         let mut counts = [0usize; 4];

@@ -78,7 +78,7 @@ impl Lab {
     /// The task with its node and what it gets of it.
     fn give(&self, task: &Task) -> Result<Task, String> {
         let mut task = task.clone();
-        Overlay::new(&self.nodes(), Wall(0)).place(&mut task, None)?;
+        Overlay::new(&self.nodes(), Wall(0)).place(&mut task)?;
         Ok(task)
     }
 }
@@ -438,7 +438,7 @@ fn a_global_service_wants_every_node_that_is_not_drained_or_gone() {
     let mut overlay = Overlay::new(&nodes, Wall(0));
     assert!(!overlay.eligible(NodeId::new(2), &task.spec), "no such node");
     let text = Err("no suitable node".to_owned());
-    assert_eq!(overlay.confirm(NodeId::new(2), &mut task), text);
+    assert_eq!(overlay.place_among(&[NodeId::new(2)], &mut task, &[]), text);
     task.spec.container.devices = vec![device("/dev/ttyUSB0")];
     assert!(!overlay.eligible(NodeId::new(1), &task.spec), "a node without the device");
 }

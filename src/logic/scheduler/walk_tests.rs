@@ -126,7 +126,7 @@ fn slow(lab: &Lab, task: &Task) -> Option<NodeId> {
     let zone = |node: &Node| node.spec.labels.get("zone").cloned().unwrap_or_default();
     let fits = lab.store.nodes().filter(|node| {
         let mut task = task.clone();
-        Overlay::new(&fresh, Wall(0)).confirm(node.id, &mut task).is_ok()
+        Overlay::new(&fresh, Wall(0)).place_among(&[node.id], &mut task, &[]).is_ok()
     });
     let best = fits.min_by_key(|node| {
         let on = |task: &Task| task.node == Some(node.id);
@@ -200,7 +200,7 @@ proptest! {
                 task.id = TaskId::new(id);
                 let mut placed = task.clone();
                 let wanted = slow(&lab, &task);
-                prop_assert_eq!(overlay.place(&mut placed, None).ok(), wanted);
+                prop_assert_eq!(overlay.place(&mut placed).ok(), wanted);
                 prop_assert_eq!(placed.node, wanted);
                 placed.status.state = TaskState::Assigned;
                 lab.write(Change::Put(Object::Task(Box::new(placed))));

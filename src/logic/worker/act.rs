@@ -8,6 +8,7 @@ use super::Worker;
 use super::io::{Action, Config, Outcome, Output, Prepare, Record};
 use super::machine::{Doing, Host, Machine, Wanted};
 use super::next::{Step, next};
+use super::writers::LeavingWriters;
 use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Time};
 use crate::logic::manager::io::Fence;
@@ -23,6 +24,7 @@ impl Worker {
         let applied = self.routes.applied();
         let mut holders = holders(&self.tasks);
         let pinned = PinnedAddresses::of(&self.tasks);
+        let leaving = LeavingWriters::of(&self.tasks);
         for (id, machine) in &mut self.tasks {
             machine.wake = None;
             match next(machine, now.mono, applied) {
@@ -35,6 +37,7 @@ impl Worker {
                 }
                 // What had the address is on its way out, and its end comes back here.
                 Step::Act(Doing::Prepare) if !take_addresses(&mut holders, *id, machine) => {}
+                Step::Act(Doing::Start) if leaving.block(&machine.task) => {}
                 Step::Wait(at) => machine.wake = Some(at),
                 // Reporting the removal would release the addresses.
                 Step::Gone if !machine.gone && pinned.blocks_release(machine) => {}

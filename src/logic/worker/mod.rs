@@ -48,6 +48,7 @@ mod tests;
 mod walk_host;
 #[cfg(test)]
 mod walk_tests;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

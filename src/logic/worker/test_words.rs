@@ -81,6 +81,7 @@ pub(super) fn set(task: &mut Task, text: &str) {
                 task.spec.container.stop_grace = Some(Span::from_secs(value.parse().unwrap()));
             }
             "env" => task.spec.container.env.push(value.to_owned()),
+            "volume" => task.spec.container.mounts.push(fixture::volume(value, &[])),
             "slot" => task.slot = value.parse().unwrap(),
             "leased" => task.spec.on_disconnect = OnDisconnect::Stop,
             "restart" => {

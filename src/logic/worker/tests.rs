@@ -8,7 +8,7 @@
 //! heard at 0. Commands:
 //!
 //! ```text
-//! assign T desired=ready port=80 hostport=8080 link=eth0 open=1 net=9 grace=3 env=K=V state=orphaned slot=2
+//! assign T desired=ready port=80 hostport=8080 link=eth0 open=1 net=9 grace=3 env=K=V state=orphaned slot=2 volume=NAME
 //!          health=INTERVAL,TIMEOUT,RETRIES[,START PERIOD] leased=1 restart=none|on-failure|any delay=5 attempts=3 window=60
 //! decided T key=value…          the same, not yet told to the worker
 //! all [T…]                     everything that is to be on the node, all tasks without names
@@ -467,7 +467,7 @@ macro_rules! scripts {
 
 scripts! {
     adopt, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, offline, once, policy, ports, removed, replaced,
-    retries, stop
+    retries, stop, writers
 }
 
 #[test]

@@ -15,6 +15,7 @@ pub(crate) mod session;
 mod sessions;
 mod settled;
 mod truth;
+mod volumes;
 mod workload;
 
 use std::collections::BTreeSet;
@@ -158,6 +159,7 @@ pub(crate) struct World {
     /// And what came later than that from here.
     late: Rng,
     ruin: Ruin,
+    data: volumes::Data,
 }
 
 /// What only some tests have.
@@ -167,6 +169,8 @@ struct Also {
     moves: bool,
     /// A majority of the managers is lost for good.
     ruin: bool,
+    /// Services have named volumes.
+    volumes: bool,
 }
 
 /// One run.
@@ -176,12 +180,17 @@ pub(crate) fn run(options: &Options) -> Ran {
 
 /// One run of a cluster that moves tasks to where fewer are.
 pub(crate) fn run_moving(options: &Options) -> Ran {
-    run_with(options, Also { moves: true, ruin: false })
+    run_with(options, Also { moves: true, ..Also::default() })
 }
 
 /// One run in which a majority is lost for good.
 pub(crate) fn run_ruined(options: &Options) -> Ran {
-    run_with(options, Also { moves: options.seed.is_multiple_of(4), ruin: true })
+    run_with(options, Also { moves: options.seed.is_multiple_of(4), ruin: true, volumes: false })
+}
+
+/// One run in which services keep data in volumes.
+pub(crate) fn run_with_volumes(options: &Options) -> Ran {
+    run_with(options, Also { volumes: true, ..Also::default() })
 }
 
 fn run_with(options: &Options, also: Also) -> Ran {
@@ -240,6 +249,7 @@ impl World {
             more: Rng::new(options.seed ^ 0x3012_e000),
             late: Rng::new(options.seed ^ 0x1a7e_0000),
             ruin: Ruin::default(),
+            data: volumes::Data::default(),
         };
         for machine in 0..world.machines.len() {
             world.up(machine);

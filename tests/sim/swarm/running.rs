@@ -47,6 +47,7 @@ impl World {
         }
         running.changes += 1;
         self.invariant_no_two_containers_share_an_address();
+        self.check_volumes(machine);
     }
 
     fn invariant_no_two_containers_share_an_address(&self) {

@@ -74,7 +74,7 @@ impl World {
             return true;
         }
         // An update that failed stays where it is, a mix of old and new.
-        if self.is_update_paused(service) {
+        if self.is_update_paused(service) || self.is_kept_from_its_data(service) {
             return true;
         }
         let fitting: Vec<_> =
@@ -137,7 +137,8 @@ impl World {
             let serving: BTreeMap<TaskId, NodeId> =
                 tasks.filter_map(|task| Some((task.id, task.node?))).collect();
             // What an update has not come to may still be on its way back after a power cut.
-            if is_updating(service) && !serving.keys().all(|id| self.runs(*id)) {
+            let unfinished = is_updating(service) || self.is_update_paused(service);
+            if unfinished && !serving.keys().all(|id| self.runs(*id)) {
                 return true;
             }
             service.ports.iter().filter(ingress).all(|port| {

@@ -16,7 +16,7 @@ use skep::model::service::{
     RestartPolicy, Service, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,
 };
 
-use super::World;
+use super::{World, volumes};
 
 const IMAGES: [&str; 13] = [
     "run",
@@ -103,6 +103,9 @@ impl World {
         let port = if self.rng.one_in(3) { 8_000 + u16::try_from(number).unwrap() } else { 0 };
         let mut spec = spec(&format!("s{number}"), image, mode, port);
         spec.task.networks = self.attached();
+        if self.also.volumes {
+            volumes::add_volume(&mut spec, number);
+        }
         if self.rng.one_in(4) {
             spec.endpoint.ports.iter_mut().for_each(|port| port.mode = PublishMode::Host);
         }
@@ -161,7 +164,7 @@ impl World {
     }
 
     fn scale(&mut self, service: &Service) -> Command {
-        let replicas = self.rng.below(6);
+        let replicas = self.rng.below(6).min(volumes::replicas_max(&service.spec));
         update(service, |spec| {
             if let Mode::Replicated { replicas: old } = &mut spec.mode {
                 *old = replicas;
@@ -332,6 +335,9 @@ impl World {
         if let Some(command) = self.old_node() {
             return Some(command);
         }
+        if let Some(command) = self.release_lost_volume() {
+            return Some(command);
+        }
         let idle = |node: &&Arc<Node>| node.spec.availability != Availability::Active;
         if let Some(node) = self.truth.store.nodes().find(idle) {
             let spec = NodeSpec { availability: Availability::Active, ..node.spec.clone() };
@@ -351,6 +357,7 @@ impl World {
     pub(super) fn clients_are_done(&self) -> bool {
         let known = |id| self.machines.iter().any(|it| it.id == id);
         self.moves_as_wanted()
+            && self.lost_volume().is_none()
             && self.clients.iter().all(|client| client.current.is_none())
             && self
                 .truth

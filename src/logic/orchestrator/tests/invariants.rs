@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use super::{Lab, SERVICE};
 use crate::base::id::NodeId;
-use crate::logic::orchestrator::{jobs, restart};
+use crate::base::rng::Rng;
+use crate::logic::orchestrator::{Draft, jobs, restart, volumes};
+use crate::logic::scheduler::Nodes;
 use crate::logic::store::Lease;
+use crate::logic::volumes::{NamedMount, named_mounts};
 use crate::model::node::NodeState;
 use crate::model::service::{Mode, OnDisconnect, RestartCondition, UpdateOrder};
 use crate::model::task::{LEASE, Task, TaskState};
@@ -32,19 +35,29 @@ impl Lab {
         let Some(service) = self.store.service(SERVICE) else { return };
         let configs = [service.spec.update, service.spec.rollback];
         let first = configs.iter().flatten().any(|it| it.order == UpdateOrder::StartFirst);
+        let (nodes, mut rng) = (Nodes::new(&self.store, &self.states), Rng::new(0));
+        let mut draft = Draft::new(&self.store, &nodes, &mut rng, self.now());
+        draft.set_service(service.as_ref().clone());
         for (slot, tasks) in self.in_slots() {
             let active = || tasks.iter().filter(|task| task.is_active());
-            let fresh = || active().filter(|task| !task.is_outdated(service));
+            let fresh = || active().filter(|task| !draft.is_outdated(task));
             let away = |task: &&&Task| self.is(task, &[NodeState::Unknown, NodeState::Down]);
             let moves = self.memory.moving.values();
             let moves = moves.filter(|id| active().any(|task| task.id == **id)).count();
             let here = fresh().filter(|task| !away(task)).count() - moves;
-            let old = active().filter(|task| task.is_outdated(service)).count();
+            // An outdated task waits on the lost node that has its volume.
+            let kept = |task: &Task| {
+                let stranded = self.is(task, &[NodeState::Unknown, NodeState::Down])
+                    && volumes::is_on_claimed_node(&draft, task);
+                stranded && draft.is_outdated(task)
+            };
+            let old = active().filter(|task| draft.is_outdated(task) && !kept(task)).count();
             assert!(here <= 1, "{here} wanted in slot {slot:?}: {tasks:#?}");
             assert!(fresh().count() <= 2, "too many wanted in slot {slot:?}: {tasks:#?}");
             let both = old + fresh().count().min(1);
-            assert!(both <= 1 || (first && old <= 1), "old and new in slot {slot:?}: {tasks:#?}");
-            let lost = active().filter(|task| self.is(task, &[NodeState::Down])).count();
+            let overlap = first || fresh().all(|task| task.desired == TaskState::Ready);
+            assert!(both <= 1 || (overlap && old <= 1), "old and new in slot {slot:?}: {tasks:#?}");
+            let lost = active().filter(|it| self.is(it, &[NodeState::Down]) && !kept(it)).count();
             let moves = !service.spec.mode.is_global() && fresh().count() > 0;
             let stays = service.spec.task.restart.condition == RestartCondition::None;
             let given_up = tasks.iter().any(|task| restart::ended_by_itself(task));
@@ -78,6 +91,25 @@ impl Lab {
             busy += u64::from(active);
         }
         assert!(busy <= max_concurrent, "{busy} of {max_concurrent} run");
+    }
+
+    /// A task with a volume of its own starts on the claimed node, when its slot has no other writer.
+    pub(super) fn invariant_a_volume_has_one_writer_on_its_node(&self, starts: &Task) {
+        let Some(service) = self.store.service(SERVICE) else { return };
+        let mode = service.spec.mode;
+        let own = |mount: &NamedMount<'_>| mount.pins(mode) && mount.is_exclusive(mode);
+        for name in named_mounts(&starts.spec).filter(own).map(|mount| mount.name_for(starts)) {
+            let claims = self.store.volume(&name).claims;
+            let Some(claim) = claims.iter().find(|claim| claim.service == "web") else { continue };
+            assert_eq!(Some(claim.node), starts.node, "away from {name}: {starts:#?}");
+            let mut others = self.store.tasks_of_slot(SERVICE, starts.slot);
+            let writer = others.find(|it| {
+                it.id != starts.id
+                    && it.node == starts.node
+                    && it.status.state == TaskState::Running
+            });
+            assert!(writer.is_none(), "two write {name}: {starts:#?} {writer:#?}");
+        }
     }
 
     /// Two tasks that their workers stop when they are cut off never run at once.

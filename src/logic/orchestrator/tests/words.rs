@@ -1,15 +1,14 @@
 //! The words of the scripts.
 
-use std::collections::BTreeMap;
-
 use crate::base::id::NetworkId;
 use crate::base::time::Span;
 use crate::logic::fixture;
 use crate::model::service::{
-    Device, FailureAction, Mode, Mount, MountKind, NetworkAttachment, OnDisconnect, PublishMode,
+    Device, FailureAction, Mode, Mount, NetworkAttachment, OnDisconnect, PublishMode,
     RestartCondition, ServiceSpec, UpdateOrder,
 };
 use crate::model::task::TaskState;
+use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 pub(super) fn seconds(text: &str) -> i64 {
     text.parse::<i64>().unwrap() * 1_000_000
@@ -17,6 +16,7 @@ pub(super) fn seconds(text: &str) -> i64 {
 
 pub(super) fn state(text: &str) -> TaskState {
     match text {
+        "ready" => TaskState::Ready,
         "starting" => TaskState::Starting,
         "running" => TaskState::Running,
         "complete" => TaskState::Complete,
@@ -33,6 +33,22 @@ fn action(text: &str) -> FailureAction {
         "rollback" => FailureAction::Rollback,
         _ => FailureAction::Pause,
     }
+}
+
+/// NAME or NAME:OPTION.
+fn volume(text: &str) -> Mount {
+    let (name, option) = text.split_once(':').unwrap_or((text, ""));
+    let labels: &[_] = match option {
+        "unpinned" => &[(LABEL_PINNED, "false")],
+        "shareable" => &[(LABEL_SHAREABLE, "true")],
+        _ => &[],
+    };
+    let mut mount = fixture::volume(name, labels);
+    mount.read_only = option == "ro";
+    if option == "nfs" {
+        mount.driver_options.insert("type".to_owned(), "nfs".to_owned());
+    }
+    mount
 }
 
 pub(super) fn set(spec: &mut ServiceSpec, text: &str) {
@@ -69,6 +85,7 @@ pub(super) fn set(spec: &mut ServiceSpec, text: &str) {
             "ratio" => update.max_failure_ppm = value.parse::<u32>().unwrap() * 10_000,
             "order" if value == "stop-first" => update.order = UpdateOrder::StopFirst,
             "order" => update.order = UpdateOrder::StartFirst,
+            "constraint" if value == "none" => placement.constraints.clear(),
             "constraint" => placement.constraints = vec![value.to_owned()],
             "max" => placement.max_replicas = number(),
             "gpu" => spec.task.resources.reserve_generic = vec![("gpu".to_owned(), number())],
@@ -82,13 +99,7 @@ pub(super) fn set(spec: &mut ServiceSpec, text: &str) {
                 let port = fixture::port(value.parse().unwrap(), PublishMode::Host);
                 spec.endpoint.ports = vec![port];
             }
-            "volume" => {
-                let (labels, subpath) = (BTreeMap::new(), String::new());
-                let kind =
-                    MountKind::Volume { name: value.to_owned(), labels, no_copy: false, subpath };
-                let mount = Mount::new("/data".to_owned(), false, kind);
-                spec.task.container.mounts = vec![mount];
-            }
+            "volume" => spec.task.container.mounts = value.split(',').map(volume).collect(),
             "memory" => spec.task.resources.reserve_memory_bytes = number(),
             "network" => {
                 let attach =

@@ -1,0 +1,77 @@
+//! Passes a slot from an outdated task to its successor: prepare first, stop second.
+//!
+//! The successor is created with the desired state `Ready`, so its node pulls the image and creates
+//! the container while the old task serves. With stop-first, the old task stops only once the
+//! successor reports `Ready`. With start-first, the successor may start as soon as it has a node.
+//! All of this follows from the tasks in the store, so a new leader continues a handover.
+//!
+//! **Invariant:** a successor that fails to prepare never causes the old task to stop.
+
+use super::draft::Draft;
+use super::{update, volumes};
+use crate::base::id::TaskId;
+use crate::logic::store::Store;
+use crate::model::node::NodeState;
+use crate::model::task::{Task, TaskState};
+
+/// Whether an update keeps this outdated task until its successor is prepared.
+pub(super) fn is_serving(draft: &Draft<'_>, task: &Task) -> bool {
+    task.is_active()
+        && task.status.state >= TaskState::Starting
+        && (!draft.is_lost(task) || volumes::is_on_claimed_node(draft, task))
+}
+
+/// The tasks of the slot that are meant to run, and whose place `task` is to take.
+pub(super) fn predecessors(draft: &Draft<'_>, slot: &[TaskId], task: &Task) -> Vec<TaskId> {
+    let precedes = |other: &Task| {
+        let runs = other.is_active() && other.desired >= TaskState::Running;
+        let differs = || draft.is_outdated(other) || draft.is_outdated(task);
+        other.id != task.id && runs && !draft.is_lost(other) && differs()
+    };
+    slot.iter().copied().filter(|id| draft.task(*id).is_some_and(precedes)).collect()
+}
+
+/// Whether the task waits to take the place of another one on its node. It uses that task's
+/// reservations.
+pub(super) fn is_standby(store: &Store, task: &Task) -> bool {
+    let precedes = |other: &Task| {
+        let same = (other.service, other.slot) == (task.service, task.slot);
+        same && other.is_active() && other.desired >= TaskState::Running
+    };
+    task.desired < TaskState::Running
+        && task.node.is_some_and(|node| store.tasks_of_node(node).any(|other| precedes(other)))
+}
+
+/// Removes successors that are no longer needed, because the update was paused or superseded.
+pub(super) fn discard_successors(draft: &mut Draft<'_>) {
+    let paused = update::is_paused(draft.service());
+    let slots = draft.slots();
+    for ids in slots.held.values().filter(|ids| ids.len() > 1) {
+        for id in ids {
+            let unneeded = |task: &Task| {
+                task.is_active()
+                    && task.desired < TaskState::Running
+                    && (paused || draft.is_outdated(task))
+                    && !predecessors(draft, ids, task).is_empty()
+            };
+            if draft.task(*id).is_some_and(unneeded) {
+                draft.want(*id, TaskState::Remove);
+            }
+        }
+    }
+}
+
+/// Stops the predecessors `old` once the task is prepared, unless it may start beside them. False
+/// while the task is not ready to take over.
+pub(super) fn take_over(draft: &mut Draft<'_>, task: &Task, old: &[TaskId]) -> bool {
+    let Some(node) = task.node.filter(|_| task.is_assigned()) else { return false };
+    // If both do not fit on the node at once, start-first would wait forever.
+    if update::starts_first(draft) && draft.nodes().has_own_room(task) {
+        return true;
+    }
+    let prepared = task.status.state >= TaskState::Ready && draft.state(node) == NodeState::Ready;
+    if prepared {
+        old.iter().for_each(|id| draft.want(*id, TaskState::Shutdown));
+    }
+    prepared
+}

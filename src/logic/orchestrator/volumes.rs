@@ -1,0 +1,337 @@
+//! Volume claims: which node holds the data of a named volume, and which tasks must run there.
+//!
+//! A task that writes to a pinning volume claims it for its service, in the log entry that assigns
+//! the task. From then on the service's tasks with that volume run only on that node. Claims are
+//! keyed by service name and are independent of tasks, so they survive rollbacks, scaling to zero
+//! and recreating the service.
+//!
+//! **Invariant:** only the user drops a claim under which data may have been written, unless the
+//! service no longer refers to the volume and the node has deleted it.
+
+use std::collections::BTreeSet;
+
+use super::draft::{Draft, SlotKey, fulfils};
+use super::nodes;
+use crate::base::id::{NodeId, TaskId};
+use crate::base::time::Span;
+use crate::logic::volumes::{NamedMount, named_mounts};
+use crate::model::name::Name;
+use crate::model::node::{Availability, Node, NodeState};
+use crate::model::schema::BASE_LEVEL;
+use crate::model::service::{Mode, Service};
+use crate::model::task::{Task, TaskState};
+use crate::model::volume::{CLAIMS_MAX, Claim, NODE_VOLUMES_MAX, NodeVolume};
+
+/// The nodes that have a volume which a task needs. The task may run only on one of them.
+#[derive(Debug)]
+pub(super) struct Location {
+    volume: String,
+    /// Never empty.
+    pub(super) nodes: Vec<NodeId>,
+}
+
+/// Brings the service's claims up to date, and replaces tasks that run away from their data.
+pub(super) fn reconcile_claims(draft: &mut Draft<'_>) {
+    let slots = draft.slots();
+    for (key, ids) in &slots.held {
+        let tasks = ids.iter().filter_map(|id| draft.task(*id));
+        let names: BTreeSet<String> = tasks.flat_map(|task| written_volumes(draft, task)).collect();
+        for name in &names {
+            settle_provisional(draft, name);
+            follow_tasks(draft, *key, ids, name);
+        }
+    }
+}
+
+/// Claims the volumes of a task that was just assigned.
+pub(super) fn claim_for(draft: &mut Draft<'_>, task: &Task) {
+    for name in written_volumes(draft, task) {
+        if own_claim(draft, &name, task).is_none() {
+            put_claim(draft, &name, task);
+        }
+    }
+}
+
+/// Whether the task's service keeps its data on the task's node, so that no other node can
+/// replace the task.
+pub(super) fn is_on_claimed_node(draft: &Draft<'_>, task: &Task) -> bool {
+    let Some(service) = draft.service_of(task) else { return false };
+    let mut pinning = named_mounts(&service.spec.task).filter(|it| it.pins(service.spec.mode));
+    pinning.any(|mount| is_claimed_here(draft, &mount, task))
+}
+
+/// Whether the task has the data that its service would keep with a single replica.
+pub(super) fn has_original_data(draft: &Draft<'_>, task: &Task) -> bool {
+    named_mounts(&task.spec).any(|mount| is_claimed_here(draft, &mount, task))
+}
+
+/// Where the task's volumes are, or `None` if they leave it free to run anywhere.
+///
+/// # Errors
+/// The text for the task's status, if no node has all of them.
+pub(super) fn locate(draft: &Draft<'_>, task: &Task) -> Result<Option<Location>, String> {
+    let mode = draft.service().spec.mode;
+    let mut found: Option<Location> = None;
+    for mount in named_mounts(&task.spec).filter(|mount| mount.pins(mode)) {
+        let volume = mount.name_for(task);
+        let next = Location { nodes: holders(draft, &volume, task), volume };
+        match &mut found {
+            _ if next.nodes.is_empty() => {}
+            None => found = Some(next),
+            Some(first) if first.nodes.iter().any(|node| next.nodes.contains(node)) => {
+                first.nodes.retain(|node| next.nodes.contains(node));
+            }
+            Some(first) => {
+                return Err(format!("{}, but {}", first.describe(draft), next.describe(draft)));
+            }
+        }
+    }
+    Ok(found)
+}
+
+impl Location {
+    /// Why the task waits. `refusal` is the scheduler's explanation.
+    pub(super) fn explain(&self, draft: &Draft<'_>, task: &Task, refusal: &str) -> String {
+        let place = self.describe(draft);
+        let Some(node) = draft.store.node(self.nodes[0]) else {
+            return format!("{place}, which was removed");
+        };
+        let reason = match (draft.state(node.id), node.spec.availability) {
+            (NodeState::Down, _) => "is down",
+            (_, Availability::Drain) => "is drained",
+            (_, Availability::Pause) => "is paused",
+            (NodeState::Unknown, _) => "is not connected",
+            _ if !fulfils(node, &task.spec.placement.constraints) => {
+                "does not satisfy the constraints"
+            }
+            _ => &format!("cannot run the task{}", refusal.trim_start_matches("no suitable node")),
+        };
+        format!("{place}, which {reason}")
+    }
+
+    fn describe(&self, draft: &Draft<'_>) -> String {
+        let id = self.nodes[0];
+        let recorded = || {
+            let mut claims = draft.volume(&self.volume).claims.into_iter();
+            claims.find(|claim| claim.node == id).map(|claim| claim.node_name)
+        };
+        let name = draft.store.node(id).map(|node| node.display_name()).or_else(recorded);
+        format!("volume {:?} is on {}", self.volume, name.unwrap_or_default())
+    }
+}
+
+/// Drops the claims on a volume that the user gives up: those on unavailable nodes if there are
+/// any, and otherwise those that no task uses.
+///
+/// # Errors
+/// The text for the user, if a task uses every claim.
+pub fn release(draft: &mut Draft<'_>, name: &str) -> Result<(), String> {
+    let mut record = draft.volume(name);
+    let before = record.claims.clone();
+    record.claims.retain(|claim| is_available(draft, claim.node));
+    if record.claims == before {
+        record.claims.retain(|claim| users(draft, name, claim).any(Task::is_wanted));
+    }
+    if let Some(Claim { service, node_name, .. }) = before.first()
+        && record.claims == before
+    {
+        return Err(format!(
+            "volume {name:?} is in use by service {service} on {node_name}: drain that node or \
+             scale the service to zero first"
+        ));
+    }
+    draft.set_volume(name, record);
+    Ok(())
+}
+
+/// Drops the claims on volumes that the node has deleted and that their service no longer mounts.
+pub fn drop_obsolete_claims(draft: &mut Draft<'_>, node: &Node) {
+    for (name, _) in draft.store.volumes() {
+        let mut record = draft.volume(&name);
+        let may_mount = |service: &Service| {
+            let specs = [&service.spec].into_iter().chain(service.previous_spec.as_deref());
+            let mut mounts = specs.flat_map(|spec| named_mounts(&spec.task));
+            mounts.any(|mount| mount.name == name || mount.name.contains("{{"))
+        };
+        let count = record.claims.len();
+        record.claims.retain(|claim| {
+            claim.node != node.id
+                || !lacks(node, &name)
+                || claimant(draft, claim).is_some_and(may_mount)
+                || users(draft, &name, claim).next().is_some()
+        });
+        if record.claims.len() < count {
+            draft.set_volume(&name, record);
+        }
+    }
+}
+
+/// The names of the pinning volumes that the task writes to.
+fn written_volumes(draft: &Draft<'_>, task: &Task) -> Vec<String> {
+    let mode = draft.service().spec.mode;
+    let mounts = named_mounts(&task.spec).filter(|mount| mount.is_writable() && mount.pins(mode));
+    mounts.map(|mount| mount.name_for(task)).collect()
+}
+
+fn own_claim(draft: &Draft<'_>, name: &str, task: &Task) -> Option<Claim> {
+    let mut claims = draft.volume(name).claims.into_iter();
+    claims.find(|it| it.service == task.service_name.as_str() && !is_remote(draft, it.node, name))
+}
+
+fn is_claimed_here(draft: &Draft<'_>, mount: &NamedMount<'_>, task: &Task) -> bool {
+    own_claim(draft, &mount.name_for(task), task).is_some_and(|it| Some(it.node) == task.node)
+}
+
+/// Sets the service's claim to the task's node.
+fn put_claim(draft: &mut Draft<'_>, name: &str, task: &Task) {
+    let Some(node) = task.node.and_then(|node| draft.store.node(node)) else { return };
+    if is_remote(draft, node.id, name) {
+        return;
+    }
+    let mut record = draft.volume(name);
+    let service = task.service_name.to_string();
+    record.claims.retain(|claim| claim.service != service);
+    if record.claims.len() >= CLAIMS_MAX {
+        let unused = record.claims.iter().position(|claim| claimant(draft, claim).is_none());
+        // Without room the service follows the other claims.
+        let Some(unused) = unused else { return };
+        record.claims.remove(unused);
+    }
+    let provisional = (task.status.state < TaskState::Starting).then_some(task.id);
+    record.claims.push(Claim {
+        service,
+        node: node.id,
+        node_name: node.display_name(),
+        provisional,
+    });
+    draft.set_volume(name, record);
+}
+
+/// Confirms the service's provisional claim once its task may have written, or drops it if the
+/// task ended without starting. Otherwise a node that cannot run the image would keep the service.
+fn settle_provisional(draft: &mut Draft<'_>, name: &str) {
+    let mut record = draft.volume(name);
+    let service = draft.service().spec.name.as_str();
+    let Some(at) = record.claims.iter().position(|claim| claim.service == service) else { return };
+    let Claim { provisional: Some(task), node, .. } = record.claims[at] else { return };
+    let unused = match draft.task(task) {
+        Some(task) if task.status.state < TaskState::Starting => return,
+        Some(task) if task.status.state == TaskState::Rejected && !nodes::was_unfit(task) => true,
+        Some(task) if task.status.state != TaskState::Shutdown => false,
+        // The task was stopped, perhaps before it could create the volume.
+        Some(_) | None => {
+            let connected = draft.state(node) == NodeState::Ready;
+            connected && draft.store.node(node).is_some_and(|node| lacks(node, name))
+        }
+    };
+    if unused {
+        record.claims.remove(at);
+    } else {
+        record.claims[at].provisional = None;
+    }
+    draft.set_volume(name, record);
+}
+
+/// Derives a missing claim from the slot's task, and replaces tasks on other nodes. Both occur when
+/// a service is scaled to one replica, and after an upgrade.
+fn follow_tasks(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], name: &str) {
+    let writes = |task: &&Task| {
+        let placed = task.is_active() && task.is_assigned();
+        placed && written_volumes(draft, task).iter().any(|written| written == name)
+    };
+    let writers: Vec<Task> =
+        ids.iter().filter_map(|id| draft.task(*id)).filter(writes).cloned().collect();
+    let reachable = writers.iter().filter(|task| !draft.is_lost(task));
+    let Some(first) = reachable.max_by_key(|task| task.status.state) else { return };
+    // During the rollback window the older release may have moved the task, with its data since.
+    let may_be_stale = draft.store.cluster().is_some_and(|it| it.feature_level <= BASE_LEVEL);
+    let is_current =
+        |claim: &Claim| !may_be_stale || writers.iter().any(|task| task.node == Some(claim.node));
+    if !own_claim(draft, name, first).is_some_and(|claim| is_current(&claim)) {
+        put_claim(draft, name, first);
+    }
+    let Some(claim) = own_claim(draft, name, first) else { return };
+    for task in writers.iter().filter(|task| task.node != Some(claim.node)) {
+        draft.want(task.id, TaskState::Shutdown);
+        nodes::succeed(draft, key, ids, Span::ZERO);
+    }
+}
+
+/// The nodes on which the task finds the volume's data. Empty if it may start with a new volume.
+fn holders(draft: &Draft<'_>, name: &str, task: &Task) -> Vec<NodeId> {
+    if let Some(claim) = own_claim(draft, name, task) {
+        return vec![claim.node];
+    }
+    // Constraints place services that share a name apart.
+    let constraints = &task.spec.placement.constraints;
+    let allowed = |id: &NodeId| {
+        draft.store.node(*id).map_or(constraints.is_empty(), |node| fulfils(node, constraints))
+    };
+    let claimed = draft.volume(name).claims.into_iter().map(|claim| claim.node);
+    if let Some(node) = claimed.filter(allowed).find(|node| !is_remote(draft, *node, name)) {
+        return vec![node];
+    }
+    // An unclaimed volume on an unavailable node may have been released. A remote one has to be
+    // defined on the task's node, or the task would get an empty local volume of that name.
+    let reported = draft.store.nodes().filter(|node| {
+        listed(node, name).is_some_and(|volume| !volume.local || is_available(draft, node.id))
+    });
+    let nodes = reported.map(|node| node.id).chain(reader_nodes(draft, name, task));
+    let mut nodes: Vec<NodeId> = nodes.filter(allowed).collect();
+    if nodes.iter().any(|node| is_remote(draft, *node, name)) {
+        nodes.retain(|node| is_remote(draft, *node, name));
+    }
+    nodes
+}
+
+/// Nodes on which other services read the volume. Readers make no claims.
+fn reader_nodes(draft: &Draft<'_>, name: &str, task: &Task) -> Vec<NodeId> {
+    let reads = |mount: &NamedMount<'_>, mode: Mode| {
+        mount.name == name && !mount.is_writable() && mount.pins(mode)
+    };
+    let readers = draft.store.services().filter(|service| {
+        let mut mounts = named_mounts(&service.spec.task);
+        service.id != task.service && mounts.any(|mount| reads(&mount, service.spec.mode))
+    });
+    let tasks = readers.flat_map(|service| draft.store.tasks_of_service(service.id));
+    let nodes = tasks.filter(|task| task.is_active()).filter_map(|task| task.node);
+    nodes.filter(|node| is_available(draft, *node)).collect()
+}
+
+/// The unfinished tasks that mount the volume under this claim.
+fn users<'a>(
+    draft: &'a Draft<'_>,
+    name: &'a str,
+    claim: &'a Claim,
+) -> impl Iterator<Item = &'a Task> {
+    draft.store.tasks_of_node(claim.node).map(AsRef::as_ref).filter(move |task| {
+        task.service_name.as_str() == claim.service
+            && !task.status.state.is_terminal()
+            && named_mounts(&task.spec).any(|mount| mount.name_for(task) == name)
+    })
+}
+
+fn claimant<'a>(draft: &Draft<'a>, claim: &Claim) -> Option<&'a Service> {
+    draft.store.service_named(&Name::new(&claim.service).ok()?).map(AsRef::as_ref)
+}
+
+/// The node is a member, and is neither down nor drained.
+fn is_available(draft: &Draft<'_>, id: NodeId) -> bool {
+    draft.state(id) != NodeState::Down
+        && draft.store.node(id).is_some_and(|node| node.spec.availability != Availability::Drain)
+}
+
+fn listed<'a>(node: &'a Node, name: &str) -> Option<&'a NodeVolume> {
+    node.description.volumes.iter().flatten().find(|volume| volume.name == name)
+}
+
+/// The node reports that the volume's data is not on its disk.
+fn is_remote(draft: &Draft<'_>, id: NodeId, name: &str) -> bool {
+    draft.store.node(id).and_then(|node| listed(node, name)).is_some_and(|volume| !volume.local)
+}
+
+/// The node's complete report does not list the volume.
+fn lacks(node: &Node, name: &str) -> bool {
+    let complete = node.description.volumes.as_ref().is_some_and(|it| it.len() < NODE_VOLUMES_MAX);
+    complete && listed(node, name).is_none()
+}

@@ -1,0 +1,116 @@
+//! Services with named volumes, and what must hold of the containers that write to them.
+//!
+//! The checks use the volumes' names and the containers that run, not the managers' claims.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep::base::id::NodeId;
+use skep::logic::manager::io::Command;
+use skep::model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
+use skep::model::task::{Task, TaskState};
+
+use super::World;
+use crate::faults::count;
+
+/// The volume of a global service, which has one on each node.
+const PER_NODE: &str = "per-node";
+
+/// The volumes of a service with one for each slot.
+const PER_SLOT: &str = "{{.Service.Name}}-{{.Task.Slot}}";
+
+/// Where data has been written.
+#[derive(Debug, Default)]
+pub(super) struct Data {
+    /// By service name and volume name.
+    nodes: BTreeMap<(String, String), NodeId>,
+    /// Volumes that a client has given up.
+    released: BTreeSet<String>,
+}
+
+/// Gives a new service a volume, chosen by its number so that a recreated one has the same.
+pub(super) fn add_volume(spec: &mut ServiceSpec, number: u64) {
+    let name = match spec.mode {
+        Mode::Global => PER_NODE.to_owned(),
+        Mode::GlobalJob | Mode::ReplicatedJob { .. } => return,
+        Mode::Replicated { .. } if number.is_multiple_of(3) => PER_SLOT.to_owned(),
+        Mode::Replicated { .. } => {
+            spec.mode = Mode::Replicated { replicas: 1 };
+            format!("single-{}", number % 4)
+        }
+    };
+    let (labels, subpath) = (BTreeMap::new(), String::new());
+    let kind = MountKind::Volume { name, labels, no_copy: false, subpath };
+    spec.task.container.mounts = vec![Mount::new("/data".to_owned(), false, kind)];
+}
+
+/// The most replicas with which the service's volume still belongs to one slot.
+pub(super) fn replicas_max(spec: &ServiceSpec) -> u64 {
+    let single = |mount: &Mount| template(mount).starts_with("single-");
+    if spec.task.container.mounts.iter().any(single) { 1 } else { u64::MAX }
+}
+
+fn template(mount: &Mount) -> &str {
+    let MountKind::Volume { name, .. } = &mount.kind else { panic!("not a volume: {mount:?}") };
+    name
+}
+
+fn volume_of(task: &Task) -> Option<String> {
+    Some(match template(task.spec.container.mounts.first()?) {
+        PER_SLOT => format!("{}-{}", task.service_name, task.slot),
+        name => name.to_owned(),
+    })
+}
+
+impl World {
+    /// Checks the containers of a machine after a change.
+    pub(super) fn check_volumes(&mut self, machine: usize) {
+        let node = self.machines[machine].id;
+        let running = self.machines[machine].host.running();
+        let writers: Vec<_> = running.filter_map(|(_, it)| Some((it, volume_of(it)?))).collect();
+        let mut slots = BTreeSet::new();
+        for (task, volume) in writers {
+            // A recreated service has the same name, and so the same slots.
+            let service = task.service_name.to_string();
+            assert!(
+                slots.insert((service.clone(), task.slot, volume.clone())),
+                "invariant_one_task_of_a_slot_writes_a_volume: {service}.{} on {machine}",
+                task.slot
+            );
+            if volume == PER_NODE || self.data.released.contains(&volume) {
+                continue;
+            }
+            count(&mut self.counts, "checked volume writers", 1);
+            let first = *self.data.nodes.entry((service, volume.clone())).or_insert(node);
+            assert_eq!(
+                first, node,
+                "invariant_a_bound_task_starts_at_its_data: {} with {volume}",
+                task.id
+            );
+        }
+    }
+
+    /// Gives up a volume on a node that was removed.
+    pub(super) fn release_lost_volume(&mut self) -> Option<Command> {
+        let name = self.lost_volume()?;
+        self.data.released.insert(name.clone());
+        Some(Command::ReleaseVolume(name))
+    }
+
+    pub(super) fn lost_volume(&self) -> Option<String> {
+        let store = &self.truth.store;
+        let mut volumes = store.volumes();
+        let lost = volumes.find(|(_, it)| it.claims.iter().any(|it| store.node(it.node).is_none()));
+        lost.map(|(name, _)| name)
+    }
+
+    /// Whether the service's own settings keep a task from the node that has its data.
+    pub(super) fn is_kept_from_its_data(&self, service: &Service) -> bool {
+        self.truth.store.tasks_of_service(service.id).any(|task| {
+            let reasons = ["does not satisfy the constraints", "host-mode port already in use"];
+            let err = &task.status.err;
+            task.status.state == TaskState::Pending
+                && err.starts_with("volume ")
+                && reasons.iter().any(|reason| err.contains(reason))
+        })
+    }
+}
