@@ -24,6 +24,7 @@ mod recovery;
 mod shutdown;
 mod still;
 mod unread;
+mod volumes;
 
 /// Machines whose networks are joined. The bridge goes with them.
 pub(crate) struct Cluster {
