@@ -28,6 +28,12 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
+    /// Whether the client is skep's own CLI.
+    #[must_use]
+    pub fn is_from_skep(&self) -> bool {
+        self.header("User-Agent").starts_with("skep/")
+    }
+
     /// A request whose target is not known yet.
     pub fn new(method: String, headers: Vec<(String, String)>, body: &'a mut dyn Read) -> Self {
         Self {

@@ -1,11 +1,11 @@
 //! What the API needs of the daemon: the seam at which tests put a twin.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::errors::ApiError;
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, TaskId};
 use crate::daemon::execs::ExecLine;
 use crate::daemon::handle::{
     Command, Facts, Failure, Handle, InitRequest, JoinRequest, Lines, LockChange, Reply,
@@ -111,6 +111,12 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// When that cannot be told: no image may be removed then.
     fn images_in_use(&self) -> Result<InUse, Failure>;
+
+    /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
+    /// The result omits nodes that could not be asked; an engine without nodes asks none.
+    fn stale_images(&self, _tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
+        BTreeMap::new()
+    }
 
     /// The volumes of this node.
     ///
@@ -274,6 +280,10 @@ impl Engine for Handle {
 
     fn logs(&self, node: NodeId, asked: AskedLogs) -> Result<Box<dyn LogSource>, ApiError> {
         Ok(Box::new(Self::logs(self, node, asked)?))
+    }
+
+    fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
+        Self::stale_images(self, tasks)
     }
 
     fn exec(&self, node: NodeId, asked: AskedExec) -> ExecLine {

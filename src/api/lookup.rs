@@ -23,6 +23,19 @@ pub fn find<'a, T>(
     typed: &str,
     candidates: impl Iterator<Item = Candidate<'a, T>>,
 ) -> Result<&'a T, ApiError> {
+    find_described(kind, typed, candidates, |candidate| candidate.name.clone())
+}
+
+/// Like [`find`], but `describe` distinguishes the candidates of an ambiguous name.
+///
+/// # Errors
+/// As [`find`].
+pub fn find_described<'a, T>(
+    kind: &str,
+    typed: &str,
+    candidates: impl Iterator<Item = Candidate<'a, T>>,
+    describe: impl Fn(&Candidate<'a, T>) -> String,
+) -> Result<&'a T, ApiError> {
     let (mut named, mut begun) = (Vec::new(), Vec::new());
     for candidate in candidates {
         if candidate.id == typed {
@@ -40,7 +53,7 @@ pub fn find<'a, T>(
         [one] => Ok(one.object),
         several => {
             let which: Vec<_> =
-                several.iter().map(|one| format!("{} ({})", one.id, one.name)).collect();
+                several.iter().map(|one| format!("{} ({})", one.id, describe(one))).collect();
             Err(ApiError::invalid(format!(
                 "{kind} {typed} is ambiguous ({} matches found): {}",
                 several.len(),

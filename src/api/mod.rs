@@ -12,6 +12,7 @@ mod detach_keys;
 pub mod engine;
 pub mod errors;
 mod execs;
+mod failed_lookups;
 pub mod front;
 mod handlers;
 pub mod lookup;
@@ -32,6 +33,7 @@ use std::thread::JoinHandle;
 
 use engine::Engine;
 use execs::Execs;
+use failed_lookups::FailedLookups;
 use front::{Clients, Limits};
 
 /// The group whose members may use the public socket, where it exists.
@@ -53,6 +55,7 @@ pub(crate) struct Api {
     pub(crate) engine: Box<dyn Engine>,
     pub(crate) clients: Clients,
     pub(crate) execs: Execs,
+    pub(crate) failed_lookups: FailedLookups,
     pub(crate) stopping: AtomicBool,
     server: Mutex<Weak<server::Server>>,
 }
@@ -99,6 +102,7 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<Running, StartEr
         engine,
         clients: Clients::default(),
         execs: Execs::default(),
+        failed_lookups: FailedLookups::default(),
         stopping: AtomicBool::new(false),
         server: Mutex::default(),
     });

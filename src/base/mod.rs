@@ -2,6 +2,7 @@
 
 pub mod chain;
 pub mod duration;
+pub mod escape;
 pub mod exec_words;
 pub mod id;
 pub mod nearest;

@@ -1,12 +1,46 @@
 //! What every command needs: the daemon's client, the two outputs, the terminal, the clock.
+//!
+//! **Invariant:** control characters in text are escaped here. Only [`Rendered`] text and
+//! [`Context::bytes`] bypass that.
 
+use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
 use super::client::Client;
 use super::error::CliError;
+use crate::base::escape;
 
 /// Columns where no terminal says otherwise.
 const COLUMNS: usize = 80;
+
+/// Text that [`Context::print`] accepts.
+pub trait Printable {
+    /// The text to write.
+    fn safe_text(&self) -> Cow<'_, str>;
+}
+
+impl Printable for str {
+    fn safe_text(&self) -> Cow<'_, str> {
+        escape::multi_line(self)
+    }
+}
+
+impl Printable for String {
+    fn safe_text(&self) -> Cow<'_, str> {
+        escape::multi_line(self)
+    }
+}
+
+/// Output whose values are already escaped where necessary, such as a filled `--format` template.
+/// It is printed unchanged.
+#[derive(Debug)]
+pub struct Rendered(pub String);
+
+impl Printable for Rendered {
+    fn safe_text(&self) -> Cow<'_, str> {
+        Cow::Borrowed(&self.0)
+    }
+}
 
 /// One run of a command.
 #[derive(Debug)]
@@ -27,8 +61,8 @@ impl Context {
     }
 
     /// Writes text to standard output.
-    pub fn print(&mut self, text: &str) -> Result<(), CliError> {
-        self.bytes(text.as_bytes())
+    pub fn print(&mut self, text: &(impl Printable + ?Sized)) -> Result<(), CliError> {
+        self.bytes(text.safe_text().as_bytes())
     }
 
     /// Writes a line to standard output.
@@ -37,7 +71,7 @@ impl Context {
         self.print("\n")
     }
 
-    /// Writes bytes to standard output.
+    /// Writes bytes to standard output unchanged: container output, or cursor movements.
     pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.out.write_all(bytes).map_err(CliError::Output)
     }
@@ -56,7 +90,7 @@ impl Context {
 
 /// Writes a line to standard error.
 pub fn error_line(text: &str) -> Result<(), CliError> {
-    writeln!(io::stderr(), "{text}").map_err(CliError::Output)
+    writeln!(io::stderr(), "{}", escape::multi_line(text)).map_err(CliError::Output)
 }
 
 /// The width of the terminal, where there is one.

@@ -1,6 +1,10 @@
 //! What can go wrong in a command, in the words the user reads, and the exit code it ends with.
 
 use std::io;
+use std::path::Path;
+
+use super::DEFAULT_HOST;
+use super::machine::DATA_ROOT_DEFAULT;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -16,8 +20,8 @@ pub enum CliError {
     /// No daemon answers at the socket.
     #[error(
         "Cannot connect to the skep daemon at {host}. Is the daemon running?\n\
-         Start it and make this machine a swarm with 'sudo skep init', or name another socket with \
-         -H or SKEP_HOST."
+         {}, or name another socket with -H or SKEP_HOST.",
+        how_to_start(.host)
     )]
     NotRunning {
         /// The socket.
@@ -95,6 +99,22 @@ impl CliError {
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Daemon { status: 404, .. })
+    }
+}
+
+/// Recommends `init` only where no daemon has been set up yet.
+fn how_to_start(host: &str) -> &'static str {
+    let is_set_up = if host == DEFAULT_HOST {
+        // Only root can look into an existing data root.
+        Path::new(DATA_ROOT_DEFAULT).join("node/identity").try_exists().unwrap_or(true)
+    } else {
+        Path::new(host.trim_start_matches("unix://")).parent().is_some_and(Path::exists)
+    };
+    if is_set_up {
+        "Start it with 'sudo systemctl start skep' (without systemd: 'sudo skep daemon' and its \
+         usual options)"
+    } else {
+        "Start it and make this machine a swarm with 'sudo skep init'"
     }
 }
 

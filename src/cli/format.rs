@@ -1,13 +1,15 @@
 //! `--format` of lists and of `inspect`.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::CliError;
-use super::context::Context;
+use super::context::{Context, Rendered};
 use super::error::plain;
 use super::table;
 use super::template::Template;
 use super::template_types::{HEADING, LINE};
+use crate::base::escape;
 use crate::model::engine::Labels;
 
 /// One line of a list: its columns by their template names.
@@ -31,7 +33,11 @@ impl Listing<'_> {
         rows: &[Row],
         format: Option<&str>,
         quiet: bool,
-    ) -> Result<String, CliError> {
+    ) -> Result<Rendered, CliError> {
+        self.render(rows, format, quiet).map(Rendered)
+    }
+
+    fn render(&self, rows: &[Row], format: Option<&str>, quiet: bool) -> Result<String, CliError> {
         let format = match format {
             None | Some("") if quiet => self.quiet,
             None | Some("") => "table",
@@ -57,13 +63,53 @@ impl Listing<'_> {
             .map(|(name, heading)| ((*name).to_owned(), Value::from(*heading)))
             .collect();
         let mut all = vec![template.fill(Value::Object(heading), HEADING)?];
-        all.extend(lines(&template, rows)?);
+        for row in rows {
+            all.push(template.fill(escape_strings(Value::Object(row.clone())), LINE)?);
+        }
         Ok(table::align(&all))
     }
 }
 
 fn lines(template: &Template, rows: &[Row]) -> Result<Vec<String>, CliError> {
     rows.iter().map(|row| Ok(template.fill(Value::Object(row.clone()), LINE)?)).collect()
+}
+
+/// API fields whose text has several lines.
+const MULTI_LINE_FIELDS: [&str; 2] = ["TrustRoot", "Warnings"];
+
+/// Decodes an API object for a layout with one value per line, such as `--pretty`.
+pub fn decode_for_display<T: DeserializeOwned>(json: &str) -> Result<T, CliError> {
+    let value = escape_strings(serde_json::from_str(json).map_err(CliError::BadJson)?);
+    serde_json::from_str(&value.to_string()).map_err(CliError::BadJson)
+}
+
+/// Escapes all keys and strings, so that none of them can add a line or a column.
+fn escape_strings(value: Value) -> Value {
+    match value {
+        Value::String(text) => escape::single_line(&text).into(),
+        Value::Array(items) => items.into_iter().map(escape_strings).collect(),
+        Value::Object(fields) => {
+            let field = |(key, value): (String, Value)| {
+                let value = match key.as_str() {
+                    // Keys of labels are arbitrary, so the exceptions do not apply to them.
+                    "Label" | "Labels" => escape_labels(value),
+                    key if MULTI_LINE_FIELDS.contains(&key) => value,
+                    _ => escape_strings(value),
+                };
+                (escape::single_line(&key).into_owned(), value)
+            };
+            fields.into_iter().map(field).collect()
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => value,
+    }
+}
+
+fn escape_labels(labels: Value) -> Value {
+    let Value::Object(labels) = labels else { return escape_strings(labels) };
+    let label = |(key, value): (String, Value)| {
+        (escape::single_line(&key).into_owned(), escape_strings(value))
+    };
+    labels.into_iter().map(label).collect()
 }
 
 /// `\t` and `\n` as people type them in a shell; inside of `{{…}}` they are the template's.
@@ -111,11 +157,11 @@ pub fn inspect(
     kind: &'static str,
     objects: &[String],
     format: Option<&str>,
-) -> Result<String, CliError> {
+) -> Result<Rendered, CliError> {
     let format = match format {
         None | Some("") => {
             let all = format!("[{}]", objects.join(","));
-            return Ok(indent(&all) + "\n");
+            return Ok(Rendered(escape::multi_line(&indent(&all)).into_owned() + "\n"));
         }
         Some(format) => format,
     };
@@ -126,7 +172,7 @@ pub fn inspect(
         out.push_str(&template.fill(value, kind)?);
         out.push('\n');
     }
-    Ok(out)
+    Ok(Rendered(out))
 }
 
 /// Asks for each object by its name: the text of those that are there, and the errors of the others.
@@ -135,7 +181,7 @@ pub fn inspect_all(
     names: &[String],
     format: Option<&str>,
     get: impl Fn(&str) -> Result<String, CliError>,
-) -> Result<(String, Vec<String>), CliError> {
+) -> Result<(Rendered, Vec<String>), CliError> {
     let (mut found, mut errors) = (Vec::new(), Vec::new());
     for name in names {
         match get(name) {
@@ -158,7 +204,7 @@ pub fn told(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
 pub fn indent(json: &str) -> String {
     let mut out = String::new();
     let mut depth = 0usize;
-    let mut chars = json.chars().filter(|c| !c.is_control()).peekable();
+    let mut chars = json.chars().filter(|c| *c >= ' ').peekable();
     while let Some(c) = chars.next() {
         match c {
             '"' => {
@@ -218,7 +264,7 @@ mod tests {
         let labels = Labels::from([("com.a.my-tier".to_owned(), "x,y=z".to_owned())]);
         let line = row([("ID", "1".to_owned()), ("Name", "web".to_owned())]);
         let rows = [with_labels(line, &labels)];
-        LISTING.text(&rows, format, quiet).unwrap_or_else(|error| error.to_string())
+        LISTING.render(&rows, format, quiet).unwrap_or_else(|error| error.to_string())
     }
 
     #[test]
@@ -249,11 +295,11 @@ mod tests {
             "{\n    \"b\": [\n        1,\n        {\n            \"x\": \"a:{\\\"},\"\n        }\n    \
              ],\n    \"a\": {},\n    \"c\": []\n}"
         );
-        assert_eq!(inspect("", &[], None).unwrap(), "[]\n");
+        assert_eq!(inspect("", &[], None).unwrap().0, "[]\n");
         let object = r#"{"A":{"B":3}}"#.to_owned();
-        assert_eq!(inspect("", std::slice::from_ref(&object), Some("{{.A.B}}")).unwrap(), "3\n");
+        assert_eq!(inspect("", std::slice::from_ref(&object), Some("{{.A.B}}")).unwrap().0, "3\n");
         let lines = "{{range $k, $v := .A}}{{$k}}={{$v}}{{\"\\n\"}}{{end}}\\n";
-        assert_eq!(inspect("", &[object], Some(lines)).unwrap(), "B=3\n\\n\n", "as Docker does");
+        assert_eq!(inspect("", &[object], Some(lines)).unwrap().0, "B=3\n\\n\n", "as Docker does");
     }
 
     #[test]

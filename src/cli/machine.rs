@@ -11,13 +11,16 @@ use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::Info;
 
 /// Where the daemon's state is when nothing says otherwise.
-const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
+pub(super) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
 /// Prints what this machine has of what skep needs.
 pub fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
-    // The daemon has its ports itself.
-    let with_ports = matches!(ctx.client.ping(), Err(CliError::NotRunning { .. }));
-    let found = (hooks.look_at_machine)(&data_root(args.data_root.as_deref()), with_ports);
+    let info = ctx.client.get::<Info>("/info");
+    // A running daemon holds its ports itself.
+    let with_ports = matches!(info, Err(CliError::NotRunning { .. }));
+    let daemon_root = info.ok().map(|info| info.docker_root_dir).filter(|root| !root.is_empty());
+    let root = data_root(args.data_root.as_deref().or(daemon_root.as_deref()));
+    let found = (hooks.look_at_machine)(&root, with_ports);
     let found = found.map_err(plain)?;
     ctx.print(&table(found.iter()))?;
     if found.iter().any(|it| it.verdict == Needed::MISSING) { Err(CliError::Told) } else { Ok(()) }

@@ -7,6 +7,7 @@ use super::client::{encode, on_the_newest};
 use super::context::{Context, error_line};
 use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row};
+use super::managers::RoleChange;
 use super::query::{Filters, node_reference, title};
 use super::table::natural;
 use super::tasks::{self, Names};
@@ -45,12 +46,12 @@ pub fn run(command: NodeCommand, ctx: &mut Context) -> Result<(), CliError> {
     }
 }
 
-/// Changes a node's spec; gives its id when it was so before.
+/// Changes a node's spec. Returns the node's id and whether the spec changed.
 fn change(
     name: &str,
     ctx: &Context,
     change: impl Fn(&mut NodeSpec) -> Result<(), CliError>,
-) -> Result<Option<String>, CliError> {
+) -> Result<(String, bool), CliError> {
     let id = node_reference(&ctx.client, name)?;
     on_the_newest(|| {
         let node: Node = ctx.client.get(&format!("/nodes/{}", encode(&id)))?;
@@ -58,11 +59,11 @@ fn change(
         let mut spec = node.spec;
         change(&mut spec)?;
         if serde_json::to_value(&spec).map_err(CliError::BadJson)? == before {
-            return Ok(Some(node.id));
+            return Ok((node.id, false));
         }
         let path = format!("/nodes/{}/update?version={}", encode(&node.id), node.version.index);
         print_warnings(&ctx.client.post(&path, &spec)?)?;
-        Ok(None)
+        Ok((node.id, true))
     })
 }
 
@@ -73,18 +74,23 @@ fn print_warnings(response: &str) -> Result<(), CliError> {
 }
 
 fn set_role(nodes: &[String], role: &str, ctx: &mut Context) -> Result<(), CliError> {
-    for name in nodes {
-        let before = change(name, ctx, |spec| {
+    let mut role_change = RoleChange::start(&ctx.client, role);
+    let result = nodes.iter().try_for_each(|name| {
+        let (id, changed) = change(name, ctx, |spec| {
             role.clone_into(&mut spec.role);
             Ok(())
         })?;
-        ctx.line(&match (role, before) {
-            ("manager", None) => format!("Node {name} promoted to a manager in the swarm."),
-            (_, None) => format!("Manager {name} demoted in the swarm."),
-            (_, Some(id)) => format!("Node {id} is already a {role}."),
-        })?;
-    }
-    Ok(())
+        if changed {
+            role_change.record(&id);
+        }
+        ctx.line(&match (role, changed) {
+            ("manager", true) => format!("Node {name} promoted to a manager in the swarm."),
+            (_, true) => format!("Manager {name} demoted in the swarm."),
+            (_, false) => format!("Node {id} is already a {role}."),
+        })
+    });
+    role_change.finish(ctx)?;
+    result
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
@@ -104,7 +110,8 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
-    change(&args.node, ctx, |spec| {
+    let role_change = args.role.as_ref().map(|role| RoleChange::start(&ctx.client, role));
+    let (id, changed) = change(&args.node, ctx, |spec| {
         if let Some(role) = &args.role {
             role.clone_into(&mut spec.role);
         }
@@ -122,7 +129,10 @@ fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         }
         Ok(())
     })?;
-    ctx.line(&args.node)
+    ctx.line(&args.node)?;
+    let Some(mut role_change) = role_change.filter(|_| changed) else { return Ok(()) };
+    role_change.record(&id);
+    role_change.finish(ctx)
 }
 
 fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
@@ -180,7 +190,7 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
             return Err(plain(format!("Error: {first}")));
         }
         for (at, text) in found.iter().enumerate() {
-            let node: Node = serde_json::from_str(text).map_err(CliError::BadJson)?;
+            let node: Node = format::decode_for_display(text)?;
             let mut out = if at == 0 { String::new() } else { "\n".to_owned() };
             // Writing to a `String` cannot fail.
             if pretty(&mut out, &node).is_ok() {

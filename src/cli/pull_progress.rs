@@ -8,6 +8,7 @@ use std::io::{BufRead, BufReader, Read};
 use super::context::{Context, columns};
 use super::error::{CliError, plain};
 use super::query::ellipsis;
+use crate::base::escape;
 use crate::base::units::human_size;
 use crate::model::engine::stream::ProgressMessage;
 
@@ -77,14 +78,14 @@ fn one(
     }
     let columns = columns();
     let text = format!("{}: {} {}", message.id, message.status, bar(message, columns));
-    let text = ellipsis(text.trim_end(), columns.max(2) - 1);
+    let text = ellipsis(&escape::single_line(text.trim_end()), columns.max(2) - 1);
     let at = lines.iter().position(|(id, _)| *id == message.id).unwrap_or_else(|| {
         lines.push((message.id.clone(), String::new()));
         lines.len()
     });
     if at < lines.len() {
         let up = lines.len() - at;
-        ctx.print(&format!("\x1b[{up}A\x1b[2K\r{text}\x1b[{up}B\r"))?;
+        ctx.bytes(format!("\x1b[{up}A\x1b[2K\r{text}\x1b[{up}B\r").as_bytes())?;
     } else {
         ctx.line(&text)?;
     }

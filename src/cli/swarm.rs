@@ -9,7 +9,7 @@ use super::args::swarm::{Swarm, SwarmCommand};
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::parse::value;
-use super::{DEFAULT_HOST, Hooks, StartOptions, machine};
+use super::{DEFAULT_HOST, Hooks, StartOptions, machine, managers};
 use crate::model::engine::node::Node;
 use crate::model::engine::swarm::{
     CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, Swarm as SwarmJson,
@@ -211,7 +211,11 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
     }
     let info: Info = ctx.client.get("/info")?;
     let role = if info.swarm.control_available { "manager" } else { "worker" };
-    ctx.line(&format!("This node joined a swarm as a {role}."))
+    ctx.line(&format!("This node joined a swarm as a {role}."))?;
+    if info.swarm.control_available {
+        managers::warn_if_two(ctx, info.swarm.remote_managers.len())?;
+    }
+    Ok(())
 }
 
 /// Shows a join token, or makes a new one.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::Hooks;
 use super::args::system::{Info as InfoArgs, Shutdown, Version};
 use super::client::API_VERSION;
-use super::context::Context;
+use super::context::{Context, Rendered};
 use super::error::CliError;
 use super::template::Template;
 use crate::base::duration::{format_duration, human_duration};
@@ -73,7 +73,7 @@ fn filled(
 ) -> Result<(), CliError> {
     let format = if format == "json" { "{{json .}}" } else { format };
     let text = Template::parse(format)?.fill(value, kind)?;
-    ctx.line(&text)
+    ctx.print(&Rendered(text + "\n"))
 }
 
 fn server_version(out: &mut String, server: &SystemVersion) -> fmt::Result {
@@ -105,7 +105,7 @@ pub fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
         let value: Value = serde_json::from_str(&text).map_err(CliError::BadJson)?;
         return filled(ctx, format, value, "Info");
     }
-    let info: Info = serde_json::from_str(&text).map_err(CliError::BadJson)?;
+    let info: Info = super::format::decode_for_display(&text)?;
     let mut out = String::new();
     // Writing to a `String` cannot fail.
     if whole(&mut out, &info).is_ok() {

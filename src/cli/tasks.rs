@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::age;
 use super::client::{Client, encode};
 use super::format::{Listing, Row, row};
 use super::query::{ellipsis, short, tagged, title};
 use super::table::natural;
+use super::{age, cause};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::Task;
 
 /// Letters of an error that a table shows.
 const ERROR_CHARS_MAX: usize = 30;
+
+/// The limit for a task that has not ended: its error says what the task is waiting for.
+const WAITING_ERROR_CHARS_MAX: usize = 160;
 
 /// The table's layout.
 pub const LISTING: Listing<'_> = Listing {
@@ -90,8 +93,8 @@ impl<'a> Names<'a> {
     }
 }
 
-/// The lines of a table, sorted by name with the newest task of a name first. `indent` marks older
-/// ones, as the plain table does.
+/// The lines of a table, sorted by name. Within a name the running task comes first, then one that
+/// waits to run, then the history, newest first. `indent` marks all but the first of a name.
 pub fn rows(
     tasks: Vec<Task>,
     names: &mut Names<'_>,
@@ -104,7 +107,10 @@ pub fn rows(
         tasks.into_iter().map(|task| (names.task(&task), task)).collect();
     named.sort_by(|(a, x), (b, y)| {
         let newest = age::micros(&y.created_at).cmp(&age::micros(&x.created_at));
-        natural(a, b).then(newest).then_with(|| x.id.cmp(&y.id))
+        natural(a, b)
+            .then(precedence(x).cmp(&precedence(y)))
+            .then(newest)
+            .then_with(|| x.id.cmp(&y.id))
     });
     let mut last = String::new();
     let mut out = Vec::new();
@@ -116,6 +122,28 @@ pub fn rows(
     out
 }
 
+fn precedence(task: &Task) -> u8 {
+    let is_wanted = matches!(task.desired_state.as_str(), "running" | "ready" | "complete");
+    match task.status.state.as_str() {
+        "running" if is_wanted => 0,
+        _ if is_wanted && !has_ended(task) => 1,
+        _ => 2,
+    }
+}
+
+fn has_ended(task: &Task) -> bool {
+    let state = task.status.state.as_str();
+    matches!(state, "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned")
+}
+
+/// ` (next try in 6 s)` while the task waits for its restart delay.
+fn next_try(task: &Task, now: i64) -> String {
+    match age::micros(&task.not_before).map(|due| due.saturating_sub(now)) {
+        Some(left @ 1..) => format!(" (next try in {} s)", left.unsigned_abs().div_ceil(1_000_000)),
+        Some(_) | None => String::new(),
+    }
+}
+
 fn line(
     task: &Task,
     name: String,
@@ -125,9 +153,11 @@ fn line(
     now: i64,
 ) -> Row {
     let image = task.spec.container_spec.as_ref().map_or("", |spec| spec.image.as_str());
+    let is_history = has_ended(task) || task.desired_state == "shutdown";
+    let limit = if is_history { ERROR_CHARS_MAX } else { WAITING_ERROR_CHARS_MAX };
     let error = match task.status.err.as_str() {
         "" => String::new(),
-        text if trunc => format!("\"{}\"", ellipsis(text, ERROR_CHARS_MAX)),
+        text if trunc => format!("\"{}\"", ellipsis(&cause::first(text), limit)),
         text => format!("\"{text}\""),
     };
     let age = age::ago(&task.status.timestamp, now).to_lowercase();
@@ -137,7 +167,7 @@ fn line(
         ("Image", if trunc { tagged(image).to_owned() } else { image.to_owned() }),
         ("Node", names.node(&task.node_id)),
         ("DesiredState", title(&task.desired_state)),
-        ("CurrentState", format!("{} {age}", title(&task.status.state))),
+        ("CurrentState", format!("{} {age}{}", title(&task.status.state), next_try(task, now))),
         ("Error", error),
         ("Ports", ports(&task.status.port_status.ports)),
     ])

@@ -4,6 +4,8 @@
 //! `with`/`end`, variables and comments; anything else is refused with its name. Not a general template
 //! engine: no definitions. How one is filled is in `template_run`, what its fields are in `template_types`.
 
+use std::io::{self, IsTerminal};
+
 use serde_json::Value;
 
 use super::template_run::Scope;
@@ -80,9 +82,19 @@ impl Template {
     /// Fills the template with a value of a type that `template_types` knows. Of any other, a field that is not
     /// there is Go's `<no value>`.
     pub fn fill(&self, value: Value, kind: &'static str) -> Result<String, TemplateError> {
+        self.fill_for(io::stdout().is_terminal(), value, kind)
+    }
+
+    /// On a terminal, control characters in values are escaped. A script receives exact values.
+    fn fill_for(
+        &self,
+        terminal: bool,
+        value: Value,
+        kind: &'static str,
+    ) -> Result<String, TemplateError> {
         let whole = Typed { value, kind };
         let mut out = String::new();
-        let done = Scope::new(&whole).run(&self.0, &whole, &mut out);
+        let done = Scope::new(&whole, terminal).run(&self.0, &whole, &mut out);
         match done {
             Err(TemplateError::Execute(at, why)) if ![LINE, HEADING].contains(&kind) => {
                 Err(TemplateError::Inspect(at, why))
@@ -323,6 +335,14 @@ mod tests {
             Ok(text) => text,
             Err(error) => error.to_string(),
         }
+    }
+
+    #[test]
+    fn only_values_are_escaped_and_only_on_a_terminal() {
+        let template = Template::parse("\x1b[1m{{.A}} {{json .A}}{{println}}").unwrap();
+        let fill = |terminal| template.fill_for(terminal, json!({"A": "\x1b\u{9b}"}), "").unwrap();
+        assert_eq!(fill(true), "\x1b[1m\\u001b\\u009b \"\\u001b\\u009b\"\n");
+        assert_eq!(fill(false), "\x1b[1m\x1b\u{9b} \"\\u001b\u{9b}\"\n");
     }
 
     #[test]

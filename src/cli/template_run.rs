@@ -3,18 +3,21 @@
 use super::template::{Node, Pipe, TemplateError, Term};
 use super::template_functions::{call, keeps_headings, label};
 use super::template_types::{HEADING, LINE, Typed};
+use crate::base::escape;
 
 /// What a template knows while it is filled.
 pub(super) struct Scope {
     /// The variables, the newest last; `$`, the whole value, is the first.
     variables: Vec<(String, Typed)>,
     is_heading: bool,
+    /// Whether control characters in printed values are escaped.
+    escapes: bool,
 }
 
 impl Scope {
-    pub(super) fn new(whole: &Typed) -> Self {
+    pub(super) fn new(whole: &Typed, escapes: bool) -> Self {
         let variables = vec![("$".to_owned(), whole.clone())];
-        Self { variables, is_heading: whole.kind == HEADING }
+        Self { variables, is_heading: whole.kind == HEADING, escapes }
     }
 
     /// Fills a block, in which `.` is `dot`; its variables end with it.
@@ -31,6 +34,9 @@ impl Scope {
                 Node::Print(pipe) => match self.pipe(pipe, dot)? {
                     value if !pipe.sets.names.is_empty() => {
                         self.set(pipe, &[&value.unwrap_or_default()])?;
+                    }
+                    Some(value) if self.escapes => {
+                        out.push_str(&escape::multi_line(&value.shown()))
                     }
                     Some(value) => out.push_str(&value.shown()),
                     None => out.push_str("<no value>"),

@@ -15,7 +15,7 @@ use super::handle::{COMMAND_SECS_MAX, Failure};
 use super::issuing::Joining;
 use super::logs::Said;
 use crate::base::chain;
-use crate::base::id::{NodeId, RequestId};
+use crate::base::id::{NodeId, RequestId, TaskId};
 use crate::base::time::{Span, Time};
 use crate::logic::codec::CodecError;
 use crate::logic::manager::io::{Command, CommandError, Input, Reply};
@@ -274,6 +274,18 @@ impl Brain {
         // Without one the asker's end is told by the other one's drop.
         if let Some(address) = self.address_of(node) {
             self.node.links.ask_logs(node, address, asked, said);
+        }
+    }
+
+    /// Asks a node whether `tasks` run a stale image. `reply` is dropped if it has no address.
+    pub(super) fn check_images(
+        &self,
+        node: NodeId,
+        tasks: Vec<TaskId>,
+        reply: SyncSender<(NodeId, bool)>,
+    ) {
+        if let Some(address) = self.address_of(node) {
+            self.node.links.check_images(node, address, tasks, reply);
         }
     }
 

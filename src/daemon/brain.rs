@@ -303,6 +303,7 @@ impl Brain {
             Event::GoDown { answer } => self.go_down(answer),
             Event::Gossip => self.gossip_changed(),
             Event::Logs { node, asked, said } => self.ask_logs(node, asked, said),
+            Event::CheckImages { node, tasks, reply } => self.check_images(node, tasks, reply),
             Event::Exec { node, work } => self.exec(node, work),
             Event::Volumes(query) => self.node.links.query_volumes(query),
             // Its containers have their time; whoever is in a hurry sends a second signal.

@@ -4,10 +4,10 @@
 //! brain answered or the deadline passed. The channel to the brain is bounded; a full one is
 //! waited for within the same deadline.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
 
@@ -20,6 +20,7 @@ use super::links::{Heard, VolumeQuery};
 use super::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs, Said};
 use super::records;
 pub use super::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
+use super::stale_images::StaleImages;
 use super::steps::Work;
 use crate::base::id::{ClusterId, NodeId, TaskId};
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneStats};
@@ -66,7 +67,14 @@ pub(super) struct Shared {
     pub(super) refusal: RwLock<Option<String>>,
 }
 
+/// How long a service update waits for nodes to check their images.
+const IMAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
 impl Shared {
+    pub(super) fn stale_images(&self) -> StaleImages {
+        StaleImages { data: self.data.clone(), images: Arc::clone(&self.images) }
+    }
+
     /// What the proxy said of its newest table.
     pub(super) fn note_refused(&self, refused: &[RefusedPort]) {
         let mut known = self.refused.write().unwrap_or_else(PoisonError::into_inner);
@@ -107,6 +115,8 @@ pub(super) enum Event {
     Leave { force: bool, answer: SyncSender<Result<(), Failure>> },
     /// Ask a node for logs.
     Logs { node: NodeId, asked: AskedLogs, said: Sender<Said> },
+    /// Ask a node whether these tasks run a stale image.
+    CheckImages { node: NodeId, tasks: Vec<TaskId>, reply: SyncSender<(NodeId, bool)> },
     /// Run a process in a container of a node.
     Exec { node: NodeId, work: Box<ExecWork> },
     /// Ask a manager which volumes of this worker services refer to.
@@ -377,6 +387,31 @@ impl Handle {
             log::warn!("cannot ask node {node} for logs: {err}");
         }
         Ok(Lines::Remote(RemoteLogs::new(hears)))
+    }
+
+    /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
+    /// The result omits nodes that fail or do not respond in time.
+    #[must_use]
+    pub fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
+        let deadline = Instant::now() + IMAGE_CHECK_TIMEOUT;
+        let (reply, replies) = sync_channel(tasks.len());
+        let mut stale = BTreeMap::new();
+        for (node, tasks) in tasks {
+            let result = if matches!(self.swarm(), SwarmState::Active { node: own, .. } if own == node)
+            {
+                self.shared.stale_images().any(&tasks).map(|it| stale.extend([(node, it)]))
+            } else {
+                let event = Event::CheckImages { node, tasks, reply: reply.clone() };
+                self.shared.brain.try_send(event).map_err(|err| err.to_string())
+            };
+            if let Err(why) = result {
+                log::warn!("cannot check the images of node {node}: {why}");
+            }
+        }
+        drop(reply);
+        let next = || replies.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+        stale.extend(std::iter::from_fn(next));
+        stale
     }
 
     /// Runs a process in a container of a node, this one or another. Never waits: what goes wrong is

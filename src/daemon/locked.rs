@@ -179,6 +179,7 @@ impl Waiting {
             }
             // Nobody is connected; who asks for logs or a process hears that its end was dropped.
             Event::Logs { .. }
+            | Event::CheckImages { .. }
             | Event::Exec { .. }
             | Event::Link(_)
             | Event::Gossip

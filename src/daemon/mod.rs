@@ -41,6 +41,7 @@ mod requests;
 mod rotating;
 pub mod shown;
 mod signals;
+mod stale_images;
 mod starting;
 mod steps;
 mod task_net;

@@ -247,6 +247,7 @@ impl Host {
             advertise: identity.advertise.clone(),
             managers,
             runtime: Arc::clone(&self.runtime),
+            stale_images: shared.stale_images(),
         })
         .map_err(|err| Fatal::new(format!("cannot listen at {listen} for other nodes"), err))
     }

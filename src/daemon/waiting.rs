@@ -116,6 +116,7 @@ fn without_swarm(event: Event) {
         | Event::Exited { .. }
         | Event::RoutesApplied { .. }
         | Event::Logs { .. }
+        | Event::CheckImages { .. }
         | Event::Exec { .. }
         | Event::Link(_)
         | Event::Gossip

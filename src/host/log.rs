@@ -17,6 +17,7 @@ use std::sync::{Mutex, PoisonError};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 
 use super::clock;
+use crate::base::escape;
 
 /// Size at which the log's file becomes `NAME.1`.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -82,7 +83,7 @@ impl Log for Logger {
     fn flush(&self) {}
 }
 
-/// One line; line ends inside a record would make it look like several.
+/// Formats a record as one line, with control characters escaped.
 fn line(record: &Record<'_>, journal: bool) -> String {
     let mut line = String::with_capacity(128);
     let level = record.level();
@@ -95,13 +96,13 @@ fn line(record: &Record<'_>, journal: bool) -> String {
     if started.and_then(|()| write!(line, "{}", record.args())).is_err() {
         line.push_str(" (a part of this record cannot be shown)");
     }
+    let body = line.split_off(head).replace(['\n', '\r'], " ");
+    line.push_str(&escape::single_line(&body));
     if line.len() > LINE_BYTES_MAX {
         let cut = (0..=LINE_BYTES_MAX).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
         line.truncate(cut);
         line.push('…');
     }
-    let body = line.split_off(head).replace(['\n', '\r'], " ");
-    line.push_str(&body);
     line.push('\n');
     line
 }
@@ -160,6 +161,11 @@ mod tests {
         let shown = record(Level::Info, "hello", false);
         assert!(shown.ends_with("Z INFO  hello\n"), "{shown}");
         assert_eq!(shown.as_bytes()[10], b'T');
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(record(Level::Info, "pi\x1b[2J\u{9b}", true), "<6>pi\\u001b[2J\\u009b\n");
     }
 
     #[test]

@@ -93,6 +93,8 @@ pub enum Call {
     Exec,
     /// A worker asks a manager which of its volumes services refer to. Since feature level 2.
     Volumes,
+    /// A manager asks whether tasks run a stale image. Nodes below feature level 2 refuse the call.
+    Images,
 }
 
 /// An end of a connection.
@@ -105,7 +107,7 @@ pub enum End {
 }
 
 impl Call {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Join,
         Self::Renew,
         Self::Raft,
@@ -114,6 +116,7 @@ impl Call {
         Self::Logs,
         Self::Exec,
         Self::Volumes,
+        Self::Images,
     ];
 
     /// Its number in [`Hello`], given once and never again.
@@ -128,6 +131,7 @@ impl Call {
             Self::Logs => 16,
             Self::Exec => 17,
             Self::Volumes => 18,
+            Self::Images => 19,
         }
     }
 
@@ -157,7 +161,8 @@ impl Call {
             | Self::Forward
             | Self::Logs
             | Self::Exec
-            | Self::Volumes => {}
+            | Self::Volumes
+            | Self::Images => {}
         }
         match (caller.standing, caller.identity.role) {
             (Standing::Expired, Role::Worker) => return Err(Refusal::Expired),
@@ -171,13 +176,12 @@ impl Call {
                 Self::Join | Self::Renew | Self::Session | Self::Volumes,
                 Role::Worker | Role::Manager,
             ) => Ok(()),
-            (Self::Raft | Self::Forward | Self::Logs | Self::Exec, Role::Manager)
-                if !caller.demoted =>
-            {
-                Ok(())
-            }
             (
-                Self::Raft | Self::Forward | Self::Logs | Self::Exec,
+                Self::Raft | Self::Forward | Self::Logs | Self::Exec | Self::Images,
+                Role::Manager,
+            ) if !caller.demoted => Ok(()),
+            (
+                Self::Raft | Self::Forward | Self::Logs | Self::Exec | Self::Images,
                 Role::Worker | Role::Manager,
             ) => Err(Refusal::ManagerNeeded),
         }
@@ -219,6 +223,8 @@ impl Call {
             (Self::Exec, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_EXEC],
             (Self::Volumes, End::Caller) => &[Kind::PEER_VOLUME_NAMES],
             (Self::Volumes, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_VOLUME_NAMES],
+            (Self::Images, End::Caller) => &[Kind::PEER_CHECK_IMAGES],
+            (Self::Images, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_IMAGES_STALE],
         };
         kinds.contains(&kind)
     }

@@ -25,8 +25,8 @@ pub const MEMORY_BYTES_MIN: u64 = 4 << 20;
 /// Most replicas of one service: a typing error must not fill a small board.
 pub const REPLICAS_MAX: u64 = 100_000;
 
-/// Largest encoded specification; it is copied into each task.
-pub const SPEC_BYTES_MAX: usize = 256 << 10;
+/// Largest encoded specification. It must fit into one entry of the Raft log.
+pub const SPEC_BYTES_MAX: usize = 3 << 19;
 
 /// Bytes of a link's name (`IFNAMSIZ` without its end).
 const LINK_BYTES_MAX: usize = 15;
@@ -75,6 +75,7 @@ impl ServiceSpec {
     /// # Errors
     /// With swarm's text for the first rule that is broken.
     pub fn validate(self) -> Result<ValidSpec, BadSpec> {
+        check_size(&self)?;
         check_task(&self.task)?;
         check_mode(&self)?;
         check_endpoint(&self)?;
@@ -95,6 +96,17 @@ impl ServiceSpec {
 
 fn refuse<T>(text: impl Into<String>) -> Result<T, BadSpec> {
     Err(BadSpec(text.into()))
+}
+
+fn check_size(spec: &ServiceSpec) -> Result<(), BadSpec> {
+    let size = postcard::ser_flavors::Size::default();
+    match postcard::serialize_with_flavor::<_, _, usize>(spec, size) {
+        Ok(bytes) if bytes > SPEC_BYTES_MAX => refuse(format!(
+            "the service spec is too large: it has {bytes} bytes, and the limit is \
+             {SPEC_BYTES_MAX}; move large values from its environment, labels or arguments into files"
+        )),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 fn check_task(task: &TaskSpec) -> Result<(), BadSpec> {

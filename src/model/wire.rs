@@ -156,6 +156,10 @@ impl Kind {
     pub const PEER_EXEC: Self = Self(291);
     /// Volume names: a worker's own, or those of them that services refer to.
     pub const PEER_VOLUME_NAMES: Self = Self(295);
+    /// A manager asks whether tasks run a stale image.
+    pub const PEER_CHECK_IMAGES: Self = Self(297);
+    /// The response to that request.
+    pub const PEER_IMAGES_STALE: Self = Self(298);
     /// What a node is told of the cluster's services.
     pub const PEER_MESH: Self = Self(300);
 }

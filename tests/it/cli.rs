@@ -2,6 +2,7 @@
 //!
 //! In [`docker`] it and Docker's client are on one real node.
 
+mod diagnostics;
 mod docker;
 mod mock;
 mod networks;

@@ -19,6 +19,7 @@ mod logs;
 mod mesh;
 mod moved;
 mod names;
+mod operator;
 mod quorum;
 mod recovery;
 mod shutdown;

@@ -15,6 +15,7 @@ mod busybox;
 mod cli;
 mod client;
 mod cluster;
+mod daemon_facts;
 mod demo;
 mod disk;
 mod effort;

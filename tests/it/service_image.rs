@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use crate::busybox::busybox_archive;
+use crate::client::Docker;
 use crate::effort::time_budget;
 use crate::node::{Node, must};
 use crate::pushed::{Registry, push};
@@ -73,6 +74,11 @@ fn an_image_that_cannot_be_had_is_told_and_comes_by_itself_later() {
     assert!(why.starts_with("No such image: 127.0.0.1:5000/web:v1: "), "{why}");
     assert!(node.ok(&["service", "ps", "--no-trunc", "web"]).contains(&why));
 
+    assert!(node.ok(&["service", "ps", "web"]).contains("\"registry unreachable: "));
+    node.wait("the next try is shown", || {
+        node.ok(&["service", "ps", "web"]).contains("(next try in ").then_some(())
+    });
+
     let _registry = Registry::start(&node);
     // Reachable, but without the image.
     node.wait("the registry is asked", || {
@@ -84,6 +90,52 @@ fn an_image_that_cannot_be_had_is_told_and_comes_by_itself_later() {
     });
     build_and_push(&node, "web:v1", "late\n");
     node.wait("it runs", || node.get("127.0.0.1:8080").filter(|body| body == "late\n"));
+}
+
+#[test]
+fn a_registry_error_never_moves_a_service_to_an_older_image() {
+    const LATEST: &str = "127.0.0.1:5000/web:latest";
+    const STABLE: &str = "127.0.0.1:5000/web:stable";
+    let node = Node::swarm();
+    let registry = Registry::start(&node);
+    for (name, image) in [("web:stable", STABLE), ("web:latest", LATEST)] {
+        build_and_push(&node, name, "old\n");
+        node.ok(&["pull", "-q", image]);
+    }
+    build_and_push(&node, "web:latest", "new\n");
+    node.ok(&["service", "create", "-d", "--name", "web", "--stop-grace-period=0s", LATEST]);
+    node.wait_running("web", 1);
+    let template =
+        |name: &str| node.api(&format!("/services/{name}"))["Spec"]["TaskTemplate"].clone();
+    let before = template("web");
+    drop(registry);
+
+    let docker = Docker::on(&node);
+    for is_docker in [false, true] {
+        let update = |image: &str| {
+            let args = ["service", "update", "-d", "--image", image, "web"];
+            if is_docker { docker.run(&args) } else { node.skep(&args) }
+        };
+        for (image, code, outcome) in
+            [(LATEST, 0, "keeps its current image"), (STABLE, 1, "was not updated")]
+        {
+            let said = update(image);
+            assert_eq!(said.code, code, "{said:?}");
+            assert!(said.err.contains("Connection refused"), "{said:?}");
+            assert!(said.err.contains(outcome), "{said:?}");
+            let after = template("web");
+            assert_eq!(after["ContainerSpec"]["Image"], before["ContainerSpec"]["Image"]);
+            assert_eq!(after["Placement"], before["Placement"]);
+        }
+    }
+
+    // A new service still starts from the pulled image, and the user can ask for a downgrade.
+    let said = node.skep(&["service", "create", "-d", "--name", "new", "--replicas=0", STABLE]);
+    assert!(said.err.contains("which this node pulled earlier"), "{said:?}");
+    let image = template("new")["ContainerSpec"]["Image"].clone();
+    assert!(image.as_str().unwrap().starts_with(&format!("{STABLE}@sha256:")), "{image}");
+    docker.ok(&["service", "update", "-d", "--no-resolve-image", "--image", LATEST, "web"]);
+    assert_eq!(template("web")["ContainerSpec"]["Image"], LATEST);
 }
 
 /// A registry inside a node's network that takes connections, by its backlog, and never answers.

@@ -3,7 +3,7 @@
 use crate::daemon::handle::View;
 use crate::model::engine::Version;
 use crate::model::engine::task as json;
-use crate::model::task::Task;
+use crate::model::task::{Task, TaskState};
 
 use super::{container, network, node, service};
 
@@ -54,6 +54,11 @@ pub fn task(task: &Task, view: &View) -> json::Task {
             .collect(),
         generic_resources: task.generic.iter().map(node::generic).collect(),
         job_iteration: is_job.then_some(Version { index: task.job_iteration }),
+        not_before: task
+            .not_before
+            .filter(|_| task.desired < TaskState::Running)
+            .map(|time| time.to_string())
+            .unwrap_or_default(),
         ..json::Task::default()
     }
 }

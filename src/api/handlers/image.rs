@@ -1,6 +1,7 @@
 //! Images of this node: list, look at, pull, load, remove, prune; and what a registry says.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::image_filter::{Made, referenced};
 use crate::api::Api;
@@ -143,28 +144,24 @@ pub(super) fn load(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
 /// Most lines about layers in the answer to a load.
 const LOAD_EVENTS_MAX: usize = 1_000;
 
-/// `GET /distribution/{name}/json`. An image of this node that the registry does not tell about is
-/// told about from here, so that a site without a registry works.
-pub(super) fn distribution(
-    engine: &dyn Engine,
-    name: &str,
-    call: &Call<'_>,
-) -> Result<Reply, ApiError> {
+/// `GET /distribution/{name}/json`. A registry error is returned as it is; `service_image` decides
+/// what it means for the service.
+pub(super) fn distribution(api: &Api, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
     let reference = reference(name)?;
     if reference.is_hello() {
         // Resolved by each node: no digest of it means anything elsewhere.
         return Err(ApiError::not_found(format!("{name} is packed by each node itself")));
     }
     let credentials = credentials(call)?;
-    let store = engine.images();
-    match store.distribution(&reference, credentials.as_ref()) {
-        Ok(found) => Ok(Reply::json(&convert::image::distribution(&found))),
-        Err(error) => {
-            let known = store.local_distribution(&reference);
-            let known = known.map(|found| Reply::json(&convert::image::distribution(&found)));
-            known.ok_or_else(|| error.into())
+    let found = api.engine.images().distribution(&reference, credentials.as_ref());
+    let found = found.map_err(ApiError::from).inspect_err(|error| {
+        // skep's CLI reports the failure in its next request.
+        if !call.is_from_skep() {
+            let image = reference.with_default_tag();
+            api.failed_lookups.record(Instant::now(), image, error.message.clone());
         }
-    }
+    })?;
+    Ok(Reply::json(&convert::image::distribution(&found)))
 }
 
 fn reference(text: &str) -> Result<Reference, ApiError> {

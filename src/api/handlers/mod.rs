@@ -9,6 +9,7 @@ mod metrics;
 mod network;
 mod node;
 mod service;
+mod service_image;
 mod swarm;
 mod system;
 mod task;
@@ -48,8 +49,8 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::NodeRemove(id) => node::remove(engine, id, call),
         Route::Services => service::list(engine, call),
         Route::Service(id) => service::inspect(engine, id, call),
-        Route::ServiceCreate => service::create(engine, call),
-        Route::ServiceUpdate(id) => service::update(engine, id, call),
+        Route::ServiceCreate => service::create(api, call),
+        Route::ServiceUpdate(id) => service::update(api, id, call),
         Route::ServiceRemove(id) => service::remove(engine, id),
         Route::Tasks => task::list(engine, call),
         Route::Task(id) => task::inspect(engine, id),
@@ -70,7 +71,7 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::ImagePull => image::pull(api, call),
         Route::ImageLoad => image::load(engine, call),
         Route::ImagesPrune => image::prune(engine, call),
-        Route::Distribution(name) => image::distribution(engine, name, call),
+        Route::Distribution(name) => image::distribution(api, name, call),
         Route::Volumes => volume::list(engine, call),
         Route::Volume(name) => volume::inspect(engine, name),
         Route::VolumeCreate => volume::create(engine, call),

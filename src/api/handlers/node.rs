@@ -4,13 +4,13 @@ use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find};
+use crate::api::lookup::{Candidate, find_described};
 use crate::api::respond::Reply;
 use crate::daemon::handle::{Command, View};
 use crate::daemon::shown::volume_usage;
 use crate::model::engine::node as json;
 use crate::model::engine::swarm::TlsInfo;
-use crate::model::node::{Availability, Node, NodeSpec, Role};
+use crate::model::node::{Availability, Node, NodeSpec, NodeState, Role};
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 
@@ -40,7 +40,7 @@ pub(super) fn inspect(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiErro
     let view = engine.view()?;
     let node = lookup(&view, typed)?;
     let state = view.nodes.iter().find(|(other, _)| other.id == node.id).map(|(_, state)| *state);
-    let state = state.unwrap_or(crate::model::node::NodeState::Unknown);
+    let state = state.unwrap_or(NodeState::Unknown);
     Ok(Reply::json(&convert::node::node(node, state, &view, tls_info(engine))))
 }
 
@@ -86,7 +86,7 @@ pub(super) fn update(
 /// `DELETE /nodes/{id}`.
 pub(super) fn remove(engine: &dyn Engine, typed: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let node = lookup(&view, typed)?;
+    let node = lookup_among_all(&view, typed)?;
     engine.command(Command::RemoveNode { id: node.id, force: call.query.flag("force") })?;
     Ok(warn_of_waiting(
         &view,
@@ -113,12 +113,30 @@ fn warn_of_waiting(view: &View, node: &Node, remedy: &str) -> Reply {
     }
 }
 
-/// The node that `typed` means.
+/// The node that `typed` means. A machine that joins again leaves a Down node of the same name
+/// behind, so a name means the only node with that name that is not Down, if there is one.
 pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Node, ApiError> {
-    let candidates = view.nodes.iter().map(|(node, _)| Candidate {
-        id: node.id.to_string(),
-        name: node.description.hostname.clone(),
-        object: node.as_ref(),
+    lookup_among_all(view, typed).or_else(|error| {
+        let named = view.nodes.iter().filter(|(node, _)| node.description.hostname == typed);
+        let mut live = named.filter(|(_, state)| *state != NodeState::Down);
+        match (live.next(), live.next()) {
+            (Some((node, _)), None) => Ok(node.as_ref()),
+            _ => Err(error),
+        }
+    })
+}
+
+/// The node that `typed` means, without a preference. `node rm` uses this: with a shared name the
+/// user most likely means the Down node, and `--force` would remove the live one.
+fn lookup_among_all<'a>(view: &'a View, typed: &str) -> Result<&'a Node, ApiError> {
+    let candidates = view.nodes.iter().map(|entry| Candidate {
+        id: entry.0.id.to_string(),
+        name: entry.0.description.hostname.clone(),
+        object: entry,
     });
-    find("node", typed, candidates)
+    let found = find_described("node", typed, candidates, |candidate| {
+        let (node, state) = candidate.object;
+        format!("{}, {state:?}, {}", node.display_name(), node.address)
+    });
+    found.map(|(node, _)| node.as_ref())
 }

@@ -1,6 +1,7 @@
 //! Services: list, look at, make, change, remove.
 
-use super::image;
+use super::{image, service_image};
+use crate::api::Api;
 use crate::api::call::{Call, decode_json};
 use crate::api::convert;
 use crate::api::engine::Engine;
@@ -56,7 +57,8 @@ pub(super) fn inspect(
 }
 
 /// `POST /services/create`.
-pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn create(api: &Api, call: &mut Call<'_>) -> Result<Reply, ApiError> {
+    let engine = api.engine.as_ref();
     let mut asked: ServiceSpec = call.json()?;
     let view = engine.view()?;
     if asked.name.is_empty() {
@@ -64,8 +66,9 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
         let bits = getrandom::u64().unwrap_or(view.index);
         asked.name = random_name::pick(bits, &taken);
     }
+    let mut warnings = service_image::resolve(api, call, &view, None, &mut asked.task_template)?;
     let spec = convert::service_spec::parse(asked, &view.networks)?;
-    let mut warnings = keep_credentials(engine, call, &view, &spec.as_spec().task.container.image)?;
+    warnings.extend(keep_credentials(engine, call, &view, &spec.as_spec().task.container.image)?);
     warnings.extend(start_first_warning(spec.as_spec()));
     match engine.command(Command::CreateService { spec: Box::new(spec) })? {
         handle::Reply::Created { id } => {
@@ -76,11 +79,8 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
 }
 
 /// `POST /services/{id}/update`.
-pub(super) fn update(
-    engine: &dyn Engine,
-    typed: &str,
-    call: &mut Call<'_>,
-) -> Result<Reply, ApiError> {
+pub(super) fn update(api: &Api, typed: &str, call: &mut Call<'_>) -> Result<Reply, ApiError> {
+    let engine = api.engine.as_ref();
     let version = call.query.text("version");
     let version = version.parse().map_err(|_nan| {
         ApiError::invalid(format!("invalid service version '{version}': not a whole number"))
@@ -96,18 +96,21 @@ pub(super) fn update(
     let mut asked: ServiceSpec = decode_json(&body)?;
     let view = engine.view()?;
     let service = lookup(&view, typed)?;
+    let mut warnings = Vec::new();
     let (spec, image) = if rollback {
         (None, service.spec.task.container.image.clone())
     } else {
         // skep's own CLI knows the extensions and removes one by omitting it.
-        if !call.header("User-Agent").starts_with("skep/") {
+        if !call.is_from_skep() {
             convert::extensions::preserve(&mut asked, &decode_json(&body)?, &service.spec);
         }
+        let template = &mut asked.task_template;
+        warnings = service_image::resolve(api, call, &view, Some(service), template)?;
         let spec = convert::service_spec::parse(asked, &view.networks)?;
         let image = spec.as_spec().task.container.image.clone();
         (Some(Box::new(spec)), image)
     };
-    let mut warnings = keep_credentials(engine, call, &view, &image)?;
+    warnings.extend(keep_credentials(engine, call, &view, &image)?);
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));
     match engine.command(Command::UpdateService { id: service.id, version, spec })? {

@@ -93,6 +93,10 @@ const TWO_MANAGERS: &str = "WARNING: Running Swarm in a two-manager configuratio
 pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
     let facts = engine.facts();
     let mut info = machine(facts);
+    for name in engine.images().insecure_registries() {
+        let index = IndexConfig { name: name.clone(), ..IndexConfig::default() };
+        info.registry_config.index_configs.insert(name.clone(), index);
+    }
     info.images = engine.images().list().len() as u64;
     info.warnings = engine.warnings().iter().map(|it| format!("WARNING: {it}")).collect();
     match engine.swarm() {
@@ -180,6 +184,8 @@ fn machine(facts: &Facts) -> Info {
         // Clients tell a difference between the two; any runc that works is the right one.
         runc_commit: Commit { id: facts.runc.clone(), expected: facts.runc.clone() },
         security_options: texts(&["name=seccomp,profile=builtin"]),
+        // Containers keep running while the daemon is stopped.
+        live_restore_enabled: true,
         ..Info::default()
     }
 }

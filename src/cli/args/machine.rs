@@ -6,7 +6,7 @@ use argh::{ArgsInfo, FromArgs};
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "check")]
 pub struct Check {
-    /// directory of the daemon's persistent state (default "/var/lib/skep")
+    /// directory of the daemon's persistent state (default: the running daemon's, or "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
 }

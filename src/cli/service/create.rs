@@ -25,8 +25,9 @@ pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     let (detach, quiet, resolve) = (args.detach, args.quiet, !args.no_resolve_image);
     let mut spec = spec(args)?;
     port_count(&spec)?;
-    image::pin(ctx, &mut spec.task_template, resolve)?;
-    let created: Created = ctx.client.post_for("/services/create", &spec)?;
+    let lookup = image::pin(ctx, &mut spec.task_template, resolve)?;
+    let created: Created =
+        ctx.client.post_for(&format!("/services/create{}", lookup.parameter('?')), &spec)?;
     update::warn(ctx, &created.warnings)?;
     ctx.line(&created.id)?;
     if detach {

@@ -11,13 +11,36 @@ use crate::model::image_ref::Reference;
 /// The image that every skep packs of itself: it differs between nodes, so it is never pinned.
 const OWN_IMAGE: &str = "skep/hello";
 
+/// The outcome of [`pin`]. The daemon needs it to choose an image for a tag without a digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// The image has a digest, or the user named no image.
+    Done,
+    /// The registry was not asked.
+    Skipped,
+    /// The registry returned an error or could not be reached.
+    Failed,
+}
+
+impl Lookup {
+    /// The query parameter for a create or update request, after `separator`.
+    #[must_use]
+    pub fn parameter(self, separator: char) -> String {
+        match self {
+            Self::Done => String::new(),
+            Self::Skipped => format!("{separator}imageLookup=skipped"),
+            Self::Failed => format!("{separator}imageLookup=failed"),
+        }
+    }
+}
+
 /// Adds `:latest` where there is no tag and, if `resolve`, the digest and the platforms that the
 /// image has. An image that cannot be asked for is a warning, not an error.
-pub fn pin(ctx: &mut Context, template: &mut TaskSpec, resolve: bool) -> Result<(), CliError> {
-    let Some(container) = &mut template.container_spec else { return Ok(()) };
+pub fn pin(ctx: &mut Context, template: &mut TaskSpec, resolve: bool) -> Result<Lookup, CliError> {
+    let Some(container) = &mut template.container_spec else { return Ok(Lookup::Skipped) };
     if Reference::parse(&container.image).is_err() {
         // The daemon says what is wrong with it.
-        return Ok(());
+        return Ok(Lookup::Skipped);
     }
     container.image = with_tag(&container.image);
     // Those of an earlier image say nothing about this one.
@@ -26,14 +49,14 @@ pub fn pin(ctx: &mut Context, template: &mut TaskSpec, resolve: bool) -> Result<
     }
     let name = container.image.split([':', '@']).next();
     if !resolve || name == Some(OWN_IMAGE) || container.image.is_empty() {
-        return Ok(());
+        return Ok(Lookup::Skipped);
     }
     let path = format!("/distribution/{}/json", encode(&container.image));
     let found: DistributionInspect = match ctx.client.get(&path) {
         Ok(found) => found,
-        Err(error @ (CliError::Daemon { .. } | CliError::BadJson(_))) => {
-            drop(error);
-            return ctx.error(&unknown(&container.image));
+        Err(CliError::Daemon { message, .. }) => return warn(ctx, &container.image, &message),
+        Err(error @ CliError::BadJson(_)) => {
+            return warn(ctx, &container.image, &error.to_string());
         }
         Err(error) => return Err(error),
     };
@@ -45,16 +68,9 @@ pub fn pin(ctx: &mut Context, template: &mut TaskSpec, resolve: bool) -> Result<
         .platforms
         .into_iter()
         .filter(|platform| platform.os != "unknown")
-        .map(|platform| Platform {
-            // Docker leaves it open for `arm`: its variants cannot be compared.
-            architecture: match platform.architecture.as_str() {
-                "arm" => String::new(),
-                _ => platform.architecture,
-            },
-            os: platform.os,
-        })
+        .map(|platform| Platform::for_placement(platform.os, platform.architecture))
         .collect();
-    Ok(())
+    Ok(Lookup::Done)
 }
 
 /// Gives a service that was read again the image and the platforms that [`pin`] has found for it before: a
@@ -79,13 +95,12 @@ fn with_tag(image: &str) -> String {
     }
 }
 
-fn unknown(image: &str) -> String {
-    format!(
-        "image {image} could not be accessed on a registry to record\n\
-         its digest. Each node will access {image} independently,\n\
-         possibly leading to different nodes running different\n\
-         versions of the image.\n"
-    )
+/// Prints the start of Docker's warning and the cause. The daemon's response adds the consequence.
+fn warn(ctx: &mut Context, image: &str, cause: &str) -> Result<Lookup, CliError> {
+    ctx.error(&format!(
+        "image {image} could not be accessed on a registry to record\nits digest: {cause}"
+    ))?;
+    Ok(Lookup::Failed)
 }
 
 #[cfg(test)]

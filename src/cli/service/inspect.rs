@@ -25,7 +25,7 @@ pub fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
             return Err(plain(format!("Error: {first}")));
         }
         for text in &found {
-            let mut service: Service = serde_json::from_str(text).map_err(CliError::BadJson)?;
+            let mut service: Service = format::decode_for_display(text)?;
             networks::name(&ctx.client, &mut service.spec);
             ctx.print(&pretty::text(&service, crate::cli::age::now_micros()))?;
         }

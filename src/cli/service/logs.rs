@@ -8,6 +8,7 @@ use jiff::tz::TimeZone;
 
 use super::path;
 use crate::base::duration::parse_duration;
+use crate::base::escape;
 use crate::cli::CliError;
 use crate::cli::age;
 use crate::cli::args::service::Logs;
@@ -202,7 +203,7 @@ impl Prefixes<'_> {
         if self.args.details {
             let rest: Vec<String> =
                 fields.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            out.extend(rest.join(",").bytes());
+            out.extend(escape::single_line(&rest.join(",")).bytes());
             out.push(b' ');
         }
         out.extend_from_slice(message);
@@ -223,6 +224,7 @@ impl Prefixes<'_> {
         let node = self.names.node(node);
         let pad = self.width.saturating_sub(slot.to_string().len());
         let prefix = format!("{name}@{node}{}    | ", " ".repeat(pad));
+        let prefix = escape::single_line(&prefix).into_owned();
         self.known.insert(context, prefix.clone());
         prefix
     }

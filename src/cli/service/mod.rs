@@ -68,8 +68,14 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
 
 fn rollback(args: &Rollback, ctx: &mut Context) -> Result<(), CliError> {
     let service = find(&ctx.client, &args.service)?;
-    update::send(&ctx.client, &service.id, service.version.index, &service.spec, true)
-        .and_then(|warnings| update::warn(ctx, &warnings))?;
+    update::send(
+        &ctx.client,
+        &service.id,
+        service.version.index,
+        &service.spec,
+        "&rollback=previous",
+    )
+    .and_then(|warnings| update::warn(ctx, &warnings))?;
     ctx.line(&args.service)?;
     if args.detach {
         return Ok(());

@@ -18,6 +18,7 @@ use crate::cli::client::Client;
 use crate::cli::context::{Context, columns};
 use crate::cli::error::plain;
 use crate::cli::query::Filters;
+use crate::cli::tasks::Names;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
@@ -58,6 +59,13 @@ fn watch(
         if !quiet {
             screen.draw(ctx, &watch.lines(ctx.terminal, columns()))?;
         }
+        for message in watch.take_messages(quiet) {
+            ctx.error(&message)?;
+            // The progress lines continue below the message.
+            if ctx.terminal {
+                screen.drawn.clear();
+            }
+        }
         match end {
             Some(End::Converged) => return Ok(()),
             Some(End::Failed(why)) => return Err(plain(why)),
@@ -87,7 +95,13 @@ fn look(client: &Client, id: &str) -> Result<Seen, CliError> {
     let filters = Filters::default().with("service", id).with("_up-to-date", "true");
     let tasks: Vec<Task> = client.get(&filters.on("/tasks")?)?;
     let nodes: Vec<Node> = client.get("/nodes")?;
-    Ok(Seen { service, tasks, nodes })
+    // After a rollback the failed task is not up to date, so the list does not contain it.
+    let message = service.update_status.as_ref().map_or("", |status| status.message.as_str());
+    let failed = message.split_once(" of task ").and_then(|(_, rest)| {
+        let id = rest.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
+        Names::new(client, false).find_task(id)
+    });
+    Ok(Seen { service, tasks, nodes, failed })
 }
 
 /// What was drawn so far.
@@ -104,16 +118,17 @@ impl Screen {
         }
         if ctx.terminal {
             if !self.drawn.is_empty() {
-                ctx.print(&format!("\x1b[{}A", self.drawn.len()))?;
+                ctx.bytes(format!("\x1b[{}A", self.drawn.len()).as_bytes())?;
             }
             for line in lines {
-                ctx.print(&format!("\x1b[2K{line}\n"))?;
+                ctx.bytes(b"\x1b[2K")?;
+                ctx.line(line)?;
             }
             for _ in lines.len()..self.drawn.len() {
-                ctx.print("\x1b[2K\n")?;
+                ctx.bytes(b"\x1b[2K\n")?;
             }
             if lines.len() < self.drawn.len() {
-                ctx.print(&format!("\x1b[{}A", self.drawn.len() - lines.len()))?;
+                ctx.bytes(format!("\x1b[{}A", self.drawn.len() - lines.len()).as_bytes())?;
             }
         } else {
             for line in lines.iter().filter(|line| !self.drawn.contains(line)) {

@@ -57,7 +57,7 @@ fn scale(ctx: &mut Context, name: &str, count: &str) -> Result<String, CliError>
         }
     }
     let warnings =
-        update::send(&ctx.client, &service.id, service.version.index, &service.spec, false)?;
+        update::send(&ctx.client, &service.id, service.version.index, &service.spec, "")?;
     update::warn(ctx, &warnings)?;
     Ok(service.id)
 }

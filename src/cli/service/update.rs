@@ -21,6 +21,7 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
         return super::rollback(&Rollback { detach, quiet, service }, ctx);
     }
     let mut pinned: Option<TaskSpec> = None;
+    let mut lookup = image::Lookup::Done;
     let (id, warnings) = on_the_newest(|| {
         let service = find(&ctx.client, &args.service)?;
         let mut spec = service.spec;
@@ -32,11 +33,12 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
             if let Some(before) = &pinned {
                 image::pin_as(template, before);
             } else {
-                image::pin(ctx, template, !args.no_resolve_image)?;
+                lookup = image::pin(ctx, template, !args.no_resolve_image)?;
                 pinned = Some(template.clone());
             }
         }
-        let warnings = send(&ctx.client, &service.id, service.version.index, &spec, false)?;
+        let options = lookup.parameter('&');
+        let warnings = send(&ctx.client, &service.id, service.version.index, &spec, &options)?;
         Ok((service.id, warnings))
     })?;
     warn(ctx, &warnings)?;
@@ -47,16 +49,15 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
     progress::wait(ctx, &id, &args.service, args.quiet)
 }
 
-/// Sends a spec and returns the daemon's warnings.
+/// Sends a spec and returns the daemon's warnings. `options` is appended to the query.
 pub fn send(
     client: &Client,
     id: &str,
     version: u64,
     spec: &ServiceSpec,
-    rollback: bool,
+    options: &str,
 ) -> Result<Vec<String>, CliError> {
-    let back = if rollback { "&rollback=previous" } else { "" };
-    let target = format!("{}/update?version={version}&registryAuthFrom=spec{back}", path(id));
+    let target = format!("{}/update?version={version}&registryAuthFrom=spec{options}", path(id));
     let answer = client.post(&target, spec)?;
     if answer.trim().is_empty() {
         return Ok(Vec::new());

@@ -1,10 +1,14 @@
 //! When a service counts as stable, and the lines that say how far it is. Pure: time comes in.
 
 mod job;
+mod notices;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::notices::{Notices, describe};
+use crate::base::escape;
 use crate::cli::age::micros;
+use crate::cli::cause;
 use crate::cli::query::{ellipsis, short};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
@@ -46,6 +50,8 @@ pub struct Seen {
     pub tasks: Vec<Task>,
     /// All nodes.
     pub nodes: Vec<Node>,
+    /// The task whose failure paused the update or rolled it back.
+    pub failed: Option<Task>,
 }
 
 /// How the wait ended.
@@ -74,6 +80,11 @@ pub struct Watch {
     tasks: Vec<(String, String, Option<usize>)>,
     undo: bool,
     name: String,
+    notices: Notices,
+    /// Task errors since the last call of [`Self::take_messages`].
+    errors: Vec<String>,
+    /// Why the update was rolled back, or ended with tasks that do not run.
+    outcome: Vec<String>,
 }
 
 impl Watch {
@@ -85,6 +96,7 @@ impl Watch {
 
     /// Takes one look at time `now` in milliseconds.
     pub fn step(&mut self, now: u64, seen: &Seen) -> Option<End> {
+        self.errors = self.notices.due(now, seen);
         let mode = &seen.service.spec.mode;
         if mode.replicated_job.is_some() || mode.global_job.is_some() {
             return self.step_job(seen);
@@ -97,18 +109,13 @@ impl Watch {
                     self.undo = true;
                     if self.rollback.is_none() && !status.message.is_empty() {
                         self.rollback = Some(format!("rollback: {}", status.message));
+                        self.outcome.extend(seen.failed.iter().map(|task| describe(task, seen)));
                     }
                 }
-                "paused" => {
-                    return Some(End::Failed(format!("service update paused: {}", status.message)));
-                }
-                "rollback_paused" => {
-                    let why = format!("service rollback paused: {}", status.message);
-                    return Some(End::Failed(why));
-                }
-                "completed" | "rollback_completed" if self.updating => {
-                    self.count(seen);
-                    return Some(self.converged());
+                "paused" => return Some(self.paused("update", &status.message, seen)),
+                "rollback_paused" => return Some(self.paused("rollback", &status.message, seen)),
+                "completed" | "rollback_completed" if self.updating || is_settled(seen) => {
+                    return Some(self.completed(seen));
                 }
                 _ => {}
             }
@@ -138,6 +145,39 @@ impl Watch {
             (false, None) => {}
         }
         None
+    }
+
+    fn paused(&mut self, what: &str, message: &str, seen: &Seen) -> End {
+        let with_error = seen.tasks.iter().filter(|task| !task.status.err.is_empty());
+        let failed = seen.failed.as_ref().or(with_error.max_by_key(|it| micros(&it.created_at)));
+        let failure = failed.map(|task| describe(task, seen));
+        self.errors.retain(|error| Some(error) != failure.as_ref());
+        let summary = format!("service {what} paused: {message}");
+        End::Failed(failure.into_iter().fold(summary, |summary, it| format!("{summary}\n{it}")))
+    }
+
+    /// The manager completes an update without the slots that cannot be placed.
+    fn completed(&mut self, seen: &Seen) -> End {
+        let (running, _) = self.count(seen);
+        let waiting: Vec<&Task> = latest(seen).into_values().filter(|it| is_unplaced(it)).collect();
+        if waiting.is_empty() {
+            return self.converged();
+        }
+        let (name, count) = (&self.name, waiting.len());
+        self.verify = Some(format!("Service {name} updated: {running} running, {count} waiting"));
+        let shown = waiting.iter().zip(0..TASK_LINES_MAX);
+        self.outcome.extend(shown.map(|(task, _)| describe(task, seen)));
+        End::Converged
+    }
+
+    /// Returns the new lines for standard error. They include task errors if the progress lines do
+    /// not show them, which is the case with `quiet` and for a large service.
+    pub fn take_messages(&mut self, quiet: bool) -> Vec<String> {
+        let mut messages = std::mem::take(&mut self.errors);
+        let shows_errors = self.tasks.iter().any(|(_, text, state)| state.is_none() && text != " ");
+        messages.retain(|error| (quiet || !shows_errors) && !self.outcome.contains(error));
+        messages.append(&mut self.outcome);
+        messages
     }
 
     fn converged(&mut self) -> End {
@@ -199,6 +239,7 @@ impl Watch {
         }
         lines.extend(self.verify.as_ref().map(|verify| format!("verify: {verify}")));
         lines.extend(self.complete.then(|| "job complete".to_owned()));
+        lines.iter_mut().for_each(|line| *line = escape::single_line(line).into_owned());
         if terminal {
             // A line that wraps could not be drawn over.
             lines.iter_mut().for_each(|line| *line = ellipsis(line, columns.max(2) - 1));
@@ -231,6 +272,18 @@ fn latest(seen: &Seen) -> BTreeMap<String, &Task> {
     slots
 }
 
+fn is_unplaced(task: &Task) -> bool {
+    task.status.state == "pending" && !task.status.err.is_empty()
+}
+
+/// Whether some tasks cannot be placed and all others run. An update of such a service can
+/// complete before the first poll.
+fn is_settled(seen: &Seen) -> bool {
+    let slots = latest(seen);
+    slots.values().any(|task| is_unplaced(task))
+        && slots.values().all(|task| is_unplaced(task) || task.status.state == "running")
+}
+
 fn rank(task: &Task) -> Option<usize> {
     STATES.iter().position(|state| *state == task.status.state)
 }
@@ -241,7 +294,7 @@ fn task_line(name: String, task: Option<&Task>, seen: &Seen) -> (String, String,
     let running = task.status.state == "running";
     let error = if running { task.status.err.as_str() } else { latest_error(task, seen) };
     if !error.is_empty() {
-        let mut text = error.replace('\n', " ");
+        let mut text = cause::first(error).replace('\n', " ");
         if text.chars().count() > ERROR_CHARS_MAX {
             text = text.chars().take(ERROR_CHARS_MAX - 3).collect::<String>() + "...";
         }

@@ -194,3 +194,43 @@ fn the_newest_task_of_a_slot_counts_by_time_not_by_letters() {
     watch.step(0, &seen);
     assert!(piped(&watch).contains("1/1: newer"), "{}", piped(&watch));
 }
+
+#[test]
+fn a_quiet_wait_reports_each_new_error_once() {
+    let mut seen = replicated(3, &["error old", "preparing", "pending"]);
+    "db".clone_into(&mut seen.service.spec.name);
+    for task in &mut seen.tasks {
+        task.id = task.slot.to_string();
+    }
+    "shutdown".clone_into(&mut seen.tasks[0].desired_state);
+    "no suitable node".clone_into(&mut seen.tasks[2].status.err);
+    let (mut quiet, mut verbose) = (Watch::new("db"), Watch::new("db"));
+    let mut messages = |now, seen: &Seen| {
+        assert_eq!((quiet.step(now, seen), verbose.step(now, seen)), (None, None));
+        assert_eq!(verbose.take_messages(false), [""; 0], "the progress lines show them");
+        quiet.take_messages(true)
+    };
+    assert_eq!(messages(0, &seen), [""; 0]);
+    "rejected".clone_into(&mut seen.tasks[1].status.state);
+    "disk is full".clone_into(&mut seen.tasks[1].status.err);
+    assert_eq!(messages(200, &seen), ["task db.2 was rejected: disk is full"]);
+    assert_eq!(messages(2_000, &seen), ["task db.3 is pending: no suitable node"]);
+    assert_eq!(messages(9_000, &seen), [""; 0]);
+}
+
+#[test]
+fn a_rollback_reports_the_failure_that_caused_it() {
+    let mut seen = replicated(1, &["running"]);
+    "db".clone_into(&mut seen.service.spec.name);
+    seen.failed = replicated(1, &["error bad\x1b"]).tasks.pop();
+    seen.service.update_status = Some(UpdateStatus {
+        state: "rollback_started".to_owned(),
+        message: "update rolled back".to_owned(),
+        ..UpdateStatus::default()
+    });
+    let mut watch = Watch::new("db");
+    for expected in [&[r"task db.1 was rejected: bad\u001b"][..], &[]] {
+        watch.step(0, &seen);
+        assert_eq!(watch.take_messages(false), expected);
+    }
+}

@@ -13,6 +13,7 @@ mod ask;
 mod book;
 mod changes;
 mod exec;
+mod images;
 mod logs;
 mod obey;
 mod own_session;
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
@@ -36,7 +38,8 @@ use super::brain::Events;
 use super::execs::ExecWork;
 use super::handle::{Event, Runtime};
 use super::logs::Said;
-use crate::base::id::{NodeId, RequestId};
+use super::stale_images::StaleImages;
+use crate::base::id::{NodeId, RequestId, TaskId};
 use crate::base::time::Time;
 use crate::host::clock::Clock;
 use crate::host::peers::{Drain, Endpoint, Forwarder, Listener, Outbox, Seats};
@@ -143,6 +146,12 @@ enum Order {
         asked: AskedLogs,
         said: Sender<Said>,
     },
+    CheckImages {
+        node: NodeId,
+        address: String,
+        tasks: Vec<TaskId>,
+        reply: SyncSender<(NodeId, bool)>,
+    },
     /// Run a process here, or on the node at this address.
     Exec {
         node: NodeId,
@@ -182,6 +191,7 @@ struct Shared {
     writing: smol::lock::Mutex<()>,
     forwarder: Forwarder,
     runtime: Arc<Runtime>,
+    stale_images: StaleImages,
     /// Bytes of reports that wait for the brain.
     reports: Arc<AtomicUsize>,
     /// Streams that logs are read for.
@@ -206,6 +216,7 @@ pub(in crate::daemon) struct Setup {
     pub(in crate::daemon) managers: Vec<ManagerAddress>,
     /// Has the logs that other nodes may ask for.
     pub(in crate::daemon) runtime: Arc<Runtime>,
+    pub(in crate::daemon) stale_images: StaleImages,
 }
 
 /// Why roots cannot be trusted.
@@ -244,6 +255,7 @@ impl Links {
             advertise,
             managers,
             runtime,
+            stale_images,
         } = setup;
         let node = endpoint.node();
         let listener = Listener::bind(listen, endpoint.clone())?;
@@ -265,6 +277,7 @@ impl Links {
             credentials: Mutex::new(credentials),
             writing: smol::lock::Mutex::new(()),
             runtime,
+            stale_images,
             reports: Arc::default(),
             logs_served: AtomicUsize::new(0),
             execs_served: AtomicUsize::new(0),
@@ -376,6 +389,17 @@ impl Links {
         said: Sender<Said>,
     ) {
         self.order(Order::Logs { node, address, asked, said });
+    }
+
+    /// Asks a node whether `tasks` run a stale image. `reply` is dropped if the request fails.
+    pub(in crate::daemon) fn check_images(
+        &self,
+        node: NodeId,
+        address: String,
+        tasks: Vec<TaskId>,
+        reply: SyncSender<(NodeId, bool)>,
+    ) {
+        self.order(Order::CheckImages { node, address, tasks, reply });
     }
 
     /// Runs a process for a user of this node: here, or on the node at `address`.

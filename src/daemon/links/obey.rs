@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_channel::Receiver;
 use smol::LocalExecutor;
 
-use super::{Order, Shared, ask, changes, exec, logs, own_session, peer, serve, volumes};
+use super::{Order, Shared, ask, changes, exec, images, logs, own_session, peer, serve, volumes};
 use crate::daemon::execs;
 use crate::host::peers::Listener;
 
@@ -59,6 +59,9 @@ async fn obey(shared: &Arc<Shared>, orders: &Receiver<Order>, tasks: &Tasks) {
             }
             Order::Exec { node, address, work } => {
                 tasks.spawn(exec::ask(shared, node, address, *work));
+            }
+            Order::CheckImages { node, address, tasks: ids, reply } => {
+                tasks.spawn(images::request(shared, node, address, ids, reply));
             }
             Order::Knock { addresses } => tasks.spawn(ask::knock(addresses)),
             Order::Find { names } => tasks.spawn(ask::find(shared, names)),

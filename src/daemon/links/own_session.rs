@@ -245,6 +245,8 @@ impl<'a> Ears<'a> {
             | Message::AskLogs(_)
             | Message::Logs(_)
             | Message::LogsOver
+            | Message::CheckImages(_)
+            | Message::ImagesStale(_)
             | Message::AskExec(_)
             | Message::VolumeNames(_)
             | Message::Exec(_) => None,

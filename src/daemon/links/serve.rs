@@ -83,11 +83,14 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
         (Call::Raft, Some((node, _))) => raft(&shared, accepted, node).await,
         (Call::Session, Some((_, caller))) => session(&shared, accepted, caller, from).await,
         (Call::Forward, Some((node, _))) => forward(&shared, accepted, node).await,
-        (Call::Logs | Call::Exec, Some((node, _))) if !shared.book().is_known(node) => {
+        (Call::Logs | Call::Exec | Call::Images, Some((node, _)))
+            if !shared.book().is_known(node) =>
+        {
             accepted.refuse(Refusal::ManagerNeeded).await;
             Ok(())
         }
         (Call::Logs, Some(_)) => super::logs::serve(Arc::clone(&shared), accepted).await,
+        (Call::Images, Some(_)) => super::images::serve(&shared, accepted).await,
         (Call::Exec, Some(_)) => super::exec::serve(shared, accepted, &tasks).await,
         (Call::Volumes, Some((node, _))) => super::volumes::serve(&shared, accepted, node).await,
         (_, None) => {

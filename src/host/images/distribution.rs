@@ -89,6 +89,12 @@ impl ImageStore {
         Some(Distribution { media_type: media_type.to_owned(), digest, size, platforms })
     }
 
+    /// The registries that the daemon's `--insecure-registry` names.
+    #[must_use]
+    pub fn insecure_registries(&self) -> &[String] {
+        &self.inner.registry.insecure
+    }
+
     /// Keeps credentials for pulls of a repository by [`pull_for_task`](Self::pull_for_task).
     pub fn keep_credentials(&self, reference: &Reference, credentials: Credentials) {
         let mut kept = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);

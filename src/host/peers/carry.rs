@@ -77,7 +77,8 @@ impl Connection {
                 | Call::Forward
                 | Call::Logs
                 | Call::Exec
-                | Call::Volumes,
+                | Call::Volumes
+                | Call::Images,
                 _,
             ))
             | None => (None, SILENCE_MAX),

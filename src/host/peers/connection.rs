@@ -114,7 +114,10 @@ impl Watch {
         }
         let managers_only = matches!(
             expects,
-            Expects::Call(Call::Raft | Call::Forward | Call::Logs | Call::Exec, End::Caller)
+            Expects::Call(
+                Call::Raft | Call::Forward | Call::Logs | Call::Exec | Call::Images,
+                End::Caller
+            )
         );
         let demoted = managers_only && self.trust.is_demoted(self.node, self.issued);
         demoted.then_some(Refusal::ManagerNeeded)
@@ -147,7 +150,8 @@ impl Expects {
     /// all of it, so that nobody holds a seat byte by byte.
     const fn is_brief(self) -> bool {
         match self {
-            Self::Greeting(_) | Self::Call(Call::Join | Call::Renew | Call::Volumes, _) => true,
+            Self::Greeting(_)
+            | Self::Call(Call::Join | Call::Renew | Call::Volumes | Call::Images, _) => true,
             Self::Call(Call::Raft | Call::Session | Call::Forward | Call::Logs | Call::Exec, _) => {
                 false
             }

@@ -196,7 +196,7 @@ impl Incoming {
         };
         let seat = match caller {
             Some(caller) => {
-                let users = matches!(call, Call::Logs | Call::Exec | Call::Volumes);
+                let users = matches!(call, Call::Logs | Call::Exec | Call::Volumes | Call::Images);
                 seat.known(caller.identity.node, if users { For::Users } else { For::Itself })
             }
             None => Some(seat),

@@ -86,6 +86,12 @@ impl Manager {
         let level = self.log_level();
         let encoded = codec::encode_entry(&entry, level).map_err(|error| match error {
             CodecError::Wire(WireError::Level { needed, .. }) => self.level_too_low(needed),
+            CodecError::Wire(WireError::TooLong { length, limit, .. }) => {
+                CommandError::Invalid(format!(
+                    "this change is too large: it has {length} bytes, and the limit is {limit}; a \
+                     service counts with both its current and its previous spec"
+                ))
+            }
             error => CommandError::Invalid(format!("cannot write this change: {error}")),
         })?;
         if level < FEATURE_LEVEL {

@@ -22,6 +22,8 @@ engine! {
             networks_attachments: Vec<NetworkAttachment>,
             generic_resources: Vec<GenericResource>,
             job_iteration: Option<Version>,
+            /// When the restart delay of a waiting task ends. Docker does not have this field.
+            not_before: String,
         }
     }
 
@@ -140,5 +142,14 @@ engine! {
     /// A kind of machine.
     Platform {
         omit { architecture: String, os: String = "OS" }
+    }
+}
+
+impl Platform {
+    /// The placement constraint for an image's platform. As in Docker, `arm` matches any
+    /// architecture, because its variants cannot be compared.
+    #[must_use]
+    pub fn for_placement(os: String, architecture: String) -> Self {
+        Self { os, architecture: if architecture == "arm" { String::new() } else { architecture } }
     }
 }

@@ -6,6 +6,7 @@ use super::{
     AskedExec, AskedLogs, ExecWord, Hello, Join, Joined, Present, Refusal, Renewed, TaskLine, Told,
     Welcome,
 };
+use crate::base::id::TaskId;
 use crate::model::wire::{self, Frame, Kind, WireError};
 
 /// Bytes of frames that are a few numbers or a refusal.
@@ -77,6 +78,10 @@ pub enum Message {
     Exec(ExecWord),
     /// In a request, volumes of the caller. In the response, those that services refer to.
     VolumeNames(BTreeSet<String>),
+    /// Asks whether the image tag of one of these tasks now refers to another image.
+    CheckImages(Vec<TaskId>),
+    /// The response to `CheckImages`.
+    ImagesStale(bool),
 }
 
 /// The most bytes that a frame of this kind may have; 0 for what nodes do not say to each other.
@@ -91,6 +96,7 @@ pub const fn limit(kind: Kind) -> usize {
         | Kind::PEER_ENDING
         | Kind::PEER_GOING_DOWN
         | Kind::PEER_LOGS_OVER
+        | Kind::PEER_IMAGES_STALE
         | Kind::PEER_PONG => SMALL_BYTES_MAX,
         Kind::PEER_JOIN
         | Kind::PEER_JOINED
@@ -99,6 +105,7 @@ pub const fn limit(kind: Kind) -> usize {
         | Kind::PEER_ASK_LOGS
         | Kind::PEER_ASK_EXEC
         | Kind::PEER_EXEC
+        | Kind::PEER_CHECK_IMAGES
         | Kind::PEER_TOLD => JOIN_BYTES_MAX,
         Kind::PEER_RAFT
         | Kind::PEER_PART
@@ -144,6 +151,8 @@ impl Message {
             Self::AskExec(_) => Kind::PEER_ASK_EXEC,
             Self::Exec(_) => Kind::PEER_EXEC,
             Self::VolumeNames(_) => Kind::PEER_VOLUME_NAMES,
+            Self::CheckImages(_) => Kind::PEER_CHECK_IMAGES,
+            Self::ImagesStale(_) => Kind::PEER_IMAGES_STALE,
         }
     }
 
@@ -171,6 +180,8 @@ impl Message {
             Self::AskExec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Exec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::VolumeNames(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::CheckImages(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::ImagesStale(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Ping(it) | Self::Pong(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Renew(bytes)
             | Self::Raft(bytes)
@@ -216,6 +227,8 @@ impl Message {
             Kind::PEER_ASK_EXEC => frame.decode(kind, FIRST).map(Self::AskExec),
             Kind::PEER_EXEC => frame.decode(kind, FIRST).map(Self::Exec),
             Kind::PEER_VOLUME_NAMES => frame.decode(kind, FIRST).map(Self::VolumeNames),
+            Kind::PEER_CHECK_IMAGES => frame.decode(kind, FIRST).map(Self::CheckImages),
+            Kind::PEER_IMAGES_STALE => frame.decode(kind, FIRST).map(Self::ImagesStale),
             Kind::PEER_FORWARDED => raw().map(Self::Forwarded),
             _ => Err(WireError::Unknown { kind, version: frame.version }),
         }

@@ -136,6 +136,19 @@ fn volume_names_have_golden_bytes() {
 }
 
 #[test]
+fn image_checks_have_golden_bytes() {
+    let mut text = String::new();
+    for message in [Message::CheckImages(vec![TaskId::new(7)]), Message::ImagesStale(true)] {
+        let mut bytes = Vec::new();
+        message.encode_into(2, &mut bytes).unwrap();
+        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
+        assert_eq!(Message::decode(&frame).unwrap(), message);
+    }
+    expect_test::expect_file!["../../../tests/data/wire/peer-image-check-1.hex"].assert_eq(&text);
+}
+
+#[test]
 fn what_is_too_long_or_unknown_is_refused() {
     let mut out = vec![7];
     let long = Message::Raft(vec![0; MEMBER_BYTES_MAX + 1]).encode_into(1, &mut out);
@@ -162,16 +175,16 @@ fn every_call_asks_for_its_proof() {
     let removed = Caller { removed: true, ..manager };
     let none = || Err(CertificateNeeded);
     let (only, over, gone) = (|| Err(ManagerNeeded), || Err(Expired), || Err(Removed));
-    // Join, Renew, Raft, Session, Forward, Logs, Exec, Volumes
+    // Join, Renew, Raft, Session, Forward, Logs, Exec, Volumes, Images
     let table = [
-        (None, [Ok(()), none(), none(), none(), none(), none(), none(), none()]),
-        (Some(worker), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(())]),
-        (Some(manager), [(); 8].map(Ok)),
-        (Some(unjudged), [(); 8].map(Ok)),
-        (Some(expired), [Ok(()), Ok(()), over(), over(), over(), over(), over(), over()]),
-        (Some(drawer), [(); 8].map(Ok)),
-        (Some(demoted), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(())]),
-        (Some(removed), [Ok(()), gone(), gone(), gone(), gone(), gone(), gone(), gone()]),
+        (None, [Ok(()), none(), none(), none(), none(), none(), none(), none(), none()]),
+        (Some(worker), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(()), only()]),
+        (Some(manager), [(); 9].map(Ok)),
+        (Some(unjudged), [(); 9].map(Ok)),
+        (Some(expired), [Ok(()), Ok(()), over(), over(), over(), over(), over(), over(), over()]),
+        (Some(drawer), [(); 9].map(Ok)),
+        (Some(demoted), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(()), only()]),
+        (Some(removed), [Ok(()), gone(), gone(), gone(), gone(), gone(), gone(), gone(), gone()]),
     ];
     for (caller, results) in table {
         for (call, result) in Call::ALL.into_iter().zip(results) {

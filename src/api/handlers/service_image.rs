@@ -1,0 +1,248 @@
+//! Chooses the image of a service when the client sends a tag without a digest.
+//!
+//! **Invariant:** after a failed registry lookup, a service that is pinned to a digest does not
+//! move to this node's copy of the same repository unless that copy is newer.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use crate::api::Api;
+use crate::api::call::Call;
+use crate::api::convert;
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::base::id::{NodeId, TaskId};
+use crate::daemon::handle::View;
+use crate::daemon::shown::{Distribution, ImageRecord};
+use crate::model::engine::task::{Platform, TaskSpec};
+use crate::model::image_ref::Reference;
+use crate::model::node::NodeState;
+use crate::model::service::Service;
+
+/// What to do with a tag that the registry did not resolve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fallback {
+    /// Keep the service's current digest.
+    KeepCurrent,
+    /// Refuse the update, because it could be a downgrade.
+    Refuse,
+    /// Pin the digest under which this node pulled the tag, if it did.
+    PinLocal,
+    /// Let each node use its own copy of the tag.
+    Unpinned,
+}
+
+/// Adjusts `template` if the user named an image, and returns the warnings for the user.
+/// `current` is the service that is being updated.
+pub(super) fn resolve(
+    api: &Api,
+    call: &Call<'_>,
+    view: &View,
+    current: Option<&Service>,
+    template: &mut TaskSpec,
+) -> Result<Vec<String>, ApiError> {
+    let image = template.container_spec.as_ref().map(|spec| Reference::parse(&spec.image));
+    // Validation of the spec reports a missing or invalid image.
+    let Some(Ok(wanted)) = image else { return Ok(Vec::new()) };
+    let wanted = wanted.with_default_tag();
+    let engine = api.engine.as_ref();
+    let mut warnings = Vec::new();
+    let failed = if call.is_from_skep() {
+        match call.query.text("imageLookup") {
+            "" => return Ok(warnings),
+            "failed" => true,
+            "skipped" => false,
+            other => return Err(ApiError::invalid(format!("invalid imageLookup '{other}'"))),
+        }
+    } else {
+        let Some(cause) = api.failed_lookups.take(Instant::now(), &wanted) else {
+            return Ok(warnings);
+        };
+        warnings.push(format!("cannot resolve image {wanted}: {cause}"));
+        true
+    };
+    if wanted.digest().is_some() {
+        return Ok(warnings);
+    }
+    if failed {
+        match fall_back(engine, &wanted, current, template) {
+            Ok(Some(outcome)) => warnings.push(outcome),
+            // Docker's client prints this by itself.
+            Ok(None) if call.is_from_skep() => warnings.push(format!(
+                "Each node will access {wanted} independently, possibly leading to different \
+                 nodes running different versions of the image."
+            )),
+            Ok(None) => {}
+            Err(refusal) => {
+                warnings.push(refusal);
+                return Err(ApiError::new(503, warnings.join("\n")));
+            }
+        }
+    }
+    if let Some(service) = current {
+        warnings.extend(roll_out_reloaded(engine, view, service, template));
+    }
+    Ok(warnings)
+}
+
+/// Applies the [`Fallback`]. Returns a description of the pinned image, or of the refusal.
+fn fall_back(
+    engine: &dyn Engine,
+    wanted: &Reference,
+    service: Option<&Service>,
+    template: &mut TaskSpec,
+) -> Result<Option<String>, String> {
+    let store = engine.images();
+    let current = service.map_or("", |service| service.spec.task.container.image.as_str());
+    let local = store.resolve_for_task(&wanted.canonical()).ok();
+    let running = store.resolve_for_task(current).ok();
+    let remedy = "To use each node's own copy of the tag instead, pass --no-resolve-image.";
+    match choose(wanted, current, local.as_ref(), running.as_ref()) {
+        Fallback::KeepCurrent => {
+            let task = service.map(|service| convert::container::task_spec(&service.spec.task));
+            let platforms = task.and_then(|task| task.placement).unwrap_or_default().platforms;
+            pin(template, current.to_owned(), platforms);
+            Ok(Some(format!("The service keeps its current image {current}. {remedy}")))
+        }
+        Fallback::Refuse => Err(format!(
+            "the service was not updated: the registry did not resolve {wanted}, and this node's \
+             copy may be older than the current image {current}. {remedy}"
+        )),
+        Fallback::PinLocal => Ok(store.local_distribution(wanted).map(|pulled| {
+            let image = wanted.clone().with_digest(pulled.digest).to_string();
+            pin(template, image.clone(), platforms(pulled));
+            format!("The service uses {image}, which this node pulled earlier.")
+        })),
+        Fallback::Unpinned => Ok(None),
+    }
+}
+
+/// `local` is this node's copy of `wanted`, and `running` its copy of the `current` image.
+fn choose(
+    wanted: &Reference,
+    current: &str,
+    local: Option<&ImageRecord>,
+    running: Option<&ImageRecord>,
+) -> Fallback {
+    let current = Reference::parse(current).map(Reference::with_default_tag);
+    let Some(current) = current.ok().filter(|current| current.name() == wanted.name()) else {
+        return Fallback::PinLocal;
+    };
+    let same_tag = current.tag() == wanted.tag();
+    if current.digest().is_none() {
+        return if same_tag { Fallback::Unpinned } else { Fallback::PinLocal };
+    }
+    let created = |image: Option<&ImageRecord>| image?.created.parse::<jiff::Timestamp>().ok();
+    if created(local).zip(created(running)).is_some_and(|(local, running)| local > running) {
+        Fallback::PinLocal
+    } else if same_tag {
+        Fallback::KeepCurrent
+    } else if local.is_some_and(|local| running.is_none_or(|running| running.id != local.id)) {
+        Fallback::Refuse
+    } else {
+        Fallback::PinLocal
+    }
+}
+
+fn pin(template: &mut TaskSpec, image: String, platforms: Vec<Platform>) {
+    template.container_spec.get_or_insert_default().image = image;
+    template.placement.get_or_insert_default().platforms = platforms;
+}
+
+fn platforms(image: Distribution) -> Vec<Platform> {
+    let platforms = image.platforms.into_iter();
+    platforms.map(|it| Platform::for_placement(it.os, it.architecture)).collect()
+}
+
+/// Forces an update if the service keeps its unpinned tag, and a node that runs one of its tasks
+/// now has another image under that tag.
+fn roll_out_reloaded(
+    engine: &dyn Engine,
+    view: &View,
+    service: &Service,
+    template: &mut TaskSpec,
+) -> Option<String> {
+    let image = &service.spec.task.container.image;
+    if image.contains('@') || template.container_spec.as_ref()?.image != *image {
+        return None;
+    }
+    let mut tasks: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
+    for task in view.tasks.iter().filter(|task| task.service == service.id && task.is_active()) {
+        if let Some(node) = task.node {
+            tasks.entry(node).or_default().push(task.id);
+        }
+    }
+    let nodes = view.nodes.iter().filter(|(node, _)| tasks.contains_key(&node.id));
+    let nodes: Vec<_> = nodes.collect();
+    for (node, _) in nodes.iter().filter(|(_, state)| *state == NodeState::Down) {
+        tasks.remove(&node.id);
+    }
+    let stale = engine.stale_images(tasks);
+    let names = |result: Option<bool>| {
+        let nodes = nodes.iter().filter(|(node, _)| stale.get(&node.id).copied() == result);
+        let names: Vec<String> = nodes.map(|(node, _)| node.display_name()).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    };
+    let is_forced = template.force_update != service.spec.task.force_update;
+    if names(Some(true)).is_some() {
+        if !is_forced {
+            template.force_update = template.force_update.wrapping_add(1);
+        }
+        let unchanged = names(Some(false))?;
+        return Some(format!(
+            "Image {image} has not changed on {unchanged}. Load it there too, and repeat this update."
+        ));
+    }
+    let unknown = names(None).filter(|_| !is_forced)?;
+    Some(format!(
+        "Cannot check whether image {image} has changed on {unknown}. If it has, restart the tasks \
+         with 'service update --force'."
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::digest::Digest;
+
+    fn image(id: u8, year: u32) -> ImageRecord {
+        ImageRecord {
+            id: Digest([id; 32]),
+            repo_tags: Vec::new(),
+            repo_digests: Vec::new(),
+            created: format!("{year}-01-01T00:00:00Z"),
+            size: 0,
+            platform: crate::daemon::shown::Platform::linux("amd64", ""),
+            config: Default::default(),
+            layers: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_pinned_service_moves_only_to_a_newer_local_image() {
+        use Fallback::{KeepCurrent, PinLocal, Refuse, Unpinned};
+        let (old, running, twin, new) =
+            (image(1, 2020), image(2, 2021), image(3, 2021), image(4, 2022));
+        let pinned = format!("app:2@{}", Digest([9; 32]));
+        let pinned = pinned.as_str();
+        for (wanted, current, local, running, expected) in [
+            ("app:2", pinned, Some(&old), Some(&running), KeepCurrent),
+            ("app:2", pinned, Some(&twin), Some(&running), KeepCurrent),
+            ("app:2", pinned, Some(&new), None, KeepCurrent),
+            ("app:2", pinned, None, None, KeepCurrent),
+            ("app:2", pinned, Some(&new), Some(&running), PinLocal),
+            ("app:latest", pinned, Some(&old), Some(&running), Refuse),
+            ("app:latest", pinned, Some(&new), None, Refuse),
+            ("app:latest", pinned, Some(&running), Some(&running), PinLocal),
+            ("app:latest", pinned, Some(&new), Some(&running), PinLocal),
+            ("app:typo", pinned, None, Some(&running), PinLocal),
+            ("other:2", pinned, Some(&old), Some(&running), PinLocal),
+            ("app:latest", "app", Some(&old), Some(&old), Unpinned),
+            ("app:1", "app:2", Some(&old), Some(&running), PinLocal),
+            ("app:1", "", Some(&old), None, PinLocal),
+        ] {
+            let chosen = choose(&Reference::parse(wanted).unwrap(), current, local, running);
+            assert_eq!(chosen, expected, "{current} to {wanted}: {local:?}, {running:?}");
+        }
+    }
+}

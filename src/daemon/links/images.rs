@@ -1,0 +1,45 @@
+//! Both ends of [`Call::Images`]: a manager asks a node whether its tasks run a stale image.
+
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+
+use super::Shared;
+use crate::base::chain;
+use crate::base::id::{NodeId, TaskId};
+use crate::host::peers::{Accepted, ConnectionError};
+use crate::model::peer::{Call, Message, Refusal};
+
+/// Responds to one request.
+pub(super) async fn serve(shared: &Shared, accepted: Accepted) -> Result<(), ConnectionError> {
+    let mut welcomed = accepted.welcome().await?;
+    let Message::CheckImages(tasks) = welcomed.question().await? else { return Ok(()) };
+    let stale_images = shared.stale_images.clone();
+    let response = match smol::unblock(move || stale_images.any(&tasks)).await {
+        Ok(stale) => Message::ImagesStale(stale),
+        Err(text) => Message::Refused(Refusal::Other(text)),
+    };
+    welcomed.answer(&response).await
+}
+
+/// Sends one request. `reply` receives nothing if it fails.
+pub(super) async fn request(
+    shared: Arc<Shared>,
+    node: NodeId,
+    address: String,
+    tasks: Vec<TaskId>,
+    reply: SyncSender<(NodeId, bool)>,
+) {
+    let exchange = async {
+        let text = |err: ConnectionError| chain::text(&err);
+        let mut connection = super::logs::dial(&shared, node, &address, Call::Images).await?;
+        connection.sender.send(&Message::CheckImages(tasks)).await.map_err(text)?;
+        let response = connection.receiver.receive().await.map_err(text)?;
+        let Message::ImagesStale(stale) = response else {
+            return Err(text(ConnectionError::Unexpected(response.kind())));
+        };
+        reply.try_send((node, stale)).map_err(|_closed| "the response came too late".to_owned())
+    };
+    if let Err(why) = exchange.await {
+        log::warn!("cannot check the images of node {node}: {why}");
+    }
+}
