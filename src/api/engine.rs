@@ -139,14 +139,19 @@ pub trait Engine: Send + Sync {
     /// Makes a volume, or finds the one that has the name.
     ///
     /// # Errors
-    /// When the name is not legal, or the disk refuses.
-    fn volume_create(&self, name: &str, labels: &Labels) -> Result<Volume, ApiError>;
+    /// When the name or the driver options are invalid, or the disk refuses.
+    fn volume_create(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<Volume, ApiError>;
 
-    /// Removes a volume.
+    /// Removes a volume, and returns the bytes that its files took.
     ///
     /// # Errors
     /// When it is in use, or the disk refuses.
-    fn volume_remove(&self, name: &str) -> Result<(), ApiError>;
+    fn volume_remove(&self, name: &str) -> Result<u64, ApiError>;
 
     /// Opens the logs of tasks of one node.
     ///
@@ -270,11 +275,16 @@ impl Engine for Handle {
         Self::query_volumes(self, names)
     }
 
-    fn volume_create(&self, name: &str, labels: &Labels) -> Result<Volume, ApiError> {
-        Ok(self.runtime().volumes().create(name, labels)?)
+    fn volume_create(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<Volume, ApiError> {
+        Ok(self.runtime().volumes().create(name, labels, options)?)
     }
 
-    fn volume_remove(&self, name: &str) -> Result<(), ApiError> {
+    fn volume_remove(&self, name: &str) -> Result<u64, ApiError> {
         Ok(self.runtime().remove_volume(name)?)
     }
 

@@ -12,6 +12,12 @@
 /// The version this file describes.
 pub const VERSION: u8 = 1;
 
+/// The file in a task's exec directory to which runc writes the ID of the first process.
+pub const PID_FILE: &str = "pid";
+
+/// The FIFOs in a task's exec directory that carry its standard output and error.
+pub const OUTPUT_FIFOS: [&str; 2] = ["stdout", "stderr"];
+
 /// The longest packet.
 pub const PACKET_BYTES_MAX: usize = HEAD_BYTES + STATE_BYTES;
 

@@ -15,6 +15,7 @@ use super::brain::{Events, reply};
 use super::facts;
 use super::handle::{Event, Failure};
 use super::lanes::{Absent, Begin, Kind, Lanes};
+use super::mount_waits::MountWaits;
 use super::steps::{Performed, Steps, Work};
 use crate::base::id::TaskId;
 use crate::base::time::Time;
@@ -38,6 +39,7 @@ pub(super) struct Acts {
     lanes: Lanes<Work>,
     /// Pulls under way; the flag ends one that nobody waits for any more.
     pulls: BTreeMap<Absent, Arc<AtomicBool>>,
+    mount_waits: MountWaits,
     probing: usize,
     /// One of a task at most.
     probes: VecDeque<(TaskId, Probe)>,
@@ -55,6 +57,7 @@ impl Acts {
             events,
             lanes: Lanes::new(),
             pulls: BTreeMap::new(),
+            mount_waits: MountWaits::default(),
             probing: 0,
             probes: VecDeque::new(),
             unread,
@@ -205,10 +208,16 @@ impl Acts {
         self.steps.renew_lease(until);
     }
 
-    /// An action ended: the next one of its lane begins.
-    pub(super) fn ended(&mut self, task: TaskId) {
+    /// An action ended: the next one of its lane begins. Returns the outcome for the worker.
+    pub(super) fn ended(&mut self, task: TaskId, outcome: Outcome) -> Outcome {
         self.lanes.ended(task);
         self.next();
+        self.mount_waits.update(task, outcome, &self.events)
+    }
+
+    /// A file system was mounted: returns the inputs that wake the tasks that wait for it.
+    pub(super) fn mounted(&mut self, point: &str) -> Vec<Input> {
+        self.mount_waits.mounted(point)
     }
 
     /// An action waits for an image, which is pulled.

@@ -281,13 +281,14 @@ impl Brain {
                 self.to_manager.push_back(manager::io::Input::SnapshotRefused { index });
             }
             Event::Acted { task, outcome } => {
-                self.node.acts.ended(task);
+                let outcome = self.node.acts.ended(task, outcome);
                 self.to_worker.push_back(worker::io::Input::Acted { task, outcome });
             }
             Event::Absent { image, task, work } => self.node.acts.absent(image, task, work),
             Event::Pulled { image, pulled } => {
                 self.to_worker.extend(self.node.acts.pulled(&image, &pulled));
             }
+            Event::Mounted { point } => self.to_worker.extend(self.node.acts.mounted(&point)),
             Event::Probed { task, probed } => {
                 self.node.acts.probed();
                 self.to_worker.push_back(worker::io::Input::Probed { task, probed });

@@ -137,6 +137,8 @@ pub(super) enum Event {
     Absent { image: Absent, task: TaskId, work: Work },
     /// A pull for tasks ended: what keeps the image, or what becomes of the tasks.
     Pulled { image: Absent, pulled: Result<Arc<Lease>, Outcome> },
+    /// A file system that tasks wait for has been mounted.
+    Mounted { point: String },
     /// A probe of a task's health check ended.
     Probed { task: TaskId, probed: Probed },
     /// A container ended.

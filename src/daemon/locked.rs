@@ -161,13 +161,14 @@ impl Waiting {
             Event::Volumes(query) => reply(&query.answer, Err(Failure::Locked)),
             Event::UnlockKey { answer } => reply(&answer, Err(Failure::Locked)),
             Event::Acted { task, outcome } => {
-                self.hands.acts.ended(task);
+                let outcome = self.hands.acts.ended(task, outcome);
                 self.inputs.push_back(Input::Acted { task, outcome });
             }
             Event::Absent { image, task, work } => self.hands.acts.absent(image, task, work),
             Event::Pulled { image, pulled } => {
                 self.inputs.extend(self.hands.acts.pulled(&image, &pulled));
             }
+            Event::Mounted { point } => self.inputs.extend(self.hands.acts.mounted(&point)),
             Event::Probed { task, probed } => {
                 self.hands.acts.probed();
                 self.inputs.push_back(Input::Probed { task, probed });

@@ -31,6 +31,7 @@ mod locking;
 mod log_thread;
 pub mod logs;
 mod memory;
+mod mount_waits;
 mod names;
 mod node;
 pub mod options;

@@ -205,7 +205,7 @@ impl Steps {
         };
         // By its folder everything of a task is found, so what else there is to do need not wait for
         // a slow card, only the outcome does. The same goes for nft: nothing runs yet.
-        std::thread::scope(|scope| {
+        let missing_mount = std::thread::scope(|scope| {
             let recorded = side(scope, || record.write(&self.data))?;
             let net = Arc::new(task_net(task, prepare));
             let on_net = |step: fn(&Net, &TaskNet) -> Result<(), NetError>| {
@@ -222,6 +222,10 @@ impl Steps {
             let inputs = self.inputs(task, prepare, &image)?;
             let made = self.runtime.prepare(task, &inputs);
             joined(linked)?.map_err(cannot)?;
+            if let Err(err @ RuntimeError::NotMounted { point, .. }) = &made {
+                let point = point.to_string_lossy().into_owned();
+                return Ok(Some(Outcome::AwaitsMount { point, err: err.to_string() }));
+            }
             made?;
             self.still_open()?;
             let opened = on_net(Net::open_task)?;
@@ -234,10 +238,11 @@ impl Steps {
             joined(redirected)?;
             joined(opened)?.map_err(cannot)?;
             joined(recorded)?.map_err(|err| Failed::host(chain::text(&err)))?;
-            created.map_err(Failed::starting)
+            created.map(|()| None).map_err(Failed::starting)
         })?;
         drop(lease);
-        Ok(Outcome::Prepared { check: checks::check(&prepare.task, Some(&image)) })
+        let prepared = || Outcome::Prepared { check: checks::check(&prepare.task, Some(&image)) };
+        Ok(missing_mount.unwrap_or_else(prepared))
     }
 
     /// A failure does not reject the task: most servers work without the redirection, and kernels

@@ -112,6 +112,7 @@ fn without_swarm(event: Event) {
         | Event::Acted { .. }
         | Event::Absent { .. }
         | Event::Pulled { .. }
+        | Event::Mounted { .. }
         | Event::Probed { .. }
         | Event::Exited { .. }
         | Event::RoutesApplied { .. }

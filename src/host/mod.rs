@@ -15,6 +15,7 @@ pub mod heap;
 pub mod images;
 pub mod installed;
 pub mod log;
+pub mod mount_table;
 pub mod net;
 pub mod netlink;
 pub mod notify;

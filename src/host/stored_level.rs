@@ -7,19 +7,26 @@ use std::fs;
 use std::path::Path;
 
 use super::disk::ledger::{self, LedgerError};
+use super::runtime::volume::has_options;
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::{Frame, Kind};
 
 const FILE: &str = "feature-level";
 
-/// The highest level of the log and the task records. Ignores files that no release can read.
+/// The level that added the driver options of volumes.
+const VOLUME_OPTIONS_LEVEL: u32 = 2;
+
+/// The highest level of the log, the task records and the volumes.
+/// Ignores files that no release can read.
 #[must_use]
 pub fn required(data_root: &Path) -> u32 {
     let tasks = fs::read_dir(data_root.join("tasks")).into_iter().flatten().flatten();
     let records =
         tasks.filter_map(|task| ledger::load(&task.path().join("task"), Kind::TASK).ok()?);
     let level = |(version, _)| Frame { kind: Kind::TASK, version, payload: &[] }.level();
-    records.map(level).fold(of_log(&data_root.join("raft")), u32::max)
+    let volumes = fs::read_dir(data_root.join("volumes")).into_iter().flatten().flatten();
+    let volumes = volumes.filter(|it| has_options(&it.path())).map(|_| VOLUME_OPTIONS_LEVEL);
+    records.map(level).chain(volumes).fold(of_log(&data_root.join("raft")), u32::max)
 }
 
 /// Records the cluster's level in the log's directory if it has risen.

@@ -3,10 +3,8 @@
 //! Only what skep makes is removed from its folders; a folder that holds something else stays with it.
 //! Other daemons on the machine keep what they need: their folders, and the program where it is theirs.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
@@ -17,7 +15,7 @@ use super::net::{Net, NetConfig};
 use super::systemd::SystemdError;
 use super::tree::remove_tree;
 use super::upgrade::leftovers;
-use super::{cgroup_home, start, systemd};
+use super::{cgroup_home, mount_table, start, systemd};
 use crate::base::chain;
 
 /// In each folder that was a data root; last of all removed, so that a removal that failed can be repeated.
@@ -169,28 +167,11 @@ fn detach_below(root: &Path, name: &str) -> io::Result<()> {
     if fs::symlink_metadata(&folder).is_ok_and(|it| it.is_symlink()) {
         return Ok(());
     }
-    let mounts = fs::read("/proc/self/mountinfo")?;
     // The last one hides those before it.
-    for line in mounts.rsplit(|byte| *byte == b'\n') {
-        if let Some(point) = mount_point(line).filter(|it| it.starts_with(&folder)) {
-            umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
-        }
+    for point in mount_table::mounted()?.iter().rev().filter(|it| it.starts_with(&folder)) {
+        umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
     }
     Ok(())
-}
-
-/// Where a line of `mountinfo` says that something is mounted (proc(5)): what would end the word is there in
-/// octal.
-fn mount_point(line: &[u8]) -> Option<PathBuf> {
-    let word = line.split(|byte| *byte == b' ').nth(4)?;
-    let (mut point, mut rest) = (Vec::new(), word);
-    while let Some((first, behind)) = rest.split_first() {
-        let octal = if *first == b'\\' { behind.first_chunk::<3>() } else { None };
-        let value = octal.and_then(|it| u8::from_str_radix(str::from_utf8(it).ok()?, 8).ok());
-        point.push(value.unwrap_or(*first));
-        rest = if value.is_some() { &behind[3..] } else { behind };
-    }
-    Some(OsString::from_vec(point).into())
 }
 
 fn gone(path: &Path, removed: io::Result<()>) -> Result<(), UninstallError> {
@@ -205,17 +186,6 @@ fn gone(path: &Path, removed: io::Result<()>) -> Result<(), UninstallError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_line_of_mountinfo_names_its_folder() {
-        let line = b"36 35 98:0 /mnt1 /run/my\\040disk rw,noatime master:1 - ext3 /dev/root rw";
-        assert_eq!(mount_point(line), Some("/run/my disk".into()));
-        assert_eq!(
-            mount_point(b"1 2 0:3 / /a\\134\xe4 rw"),
-            Some(OsString::from_vec(b"/a\\\xe4".to_vec()).into())
-        );
-        assert_eq!(mount_point(b"36 35"), None);
-    }
 
     #[test]
     fn only_a_folder_that_was_a_data_root_is_emptied() {

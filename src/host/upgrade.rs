@@ -64,7 +64,8 @@ pub enum UpgradeError {
     /// The binary cannot read this node's data.
     #[error(
         "skep {version} supports only feature level {supported}, but this node has data of level \
-         {needed}: the rollback window has ended, so install a newer release"
+         {needed}: the rollback window has ended, or a volume has driver options. Install a newer \
+         release"
     )]
     TooOld {
         /// The binary's version.

@@ -181,6 +181,12 @@ pub fn expand_container(
             }
             MountKind::Tmpfs { .. } => {}
         }
+        for (key, value) in &mut mount.driver_options {
+            // The value may contain a password, and so may the template's error.
+            *value = expand(value, context).map_err(|_may_quote| {
+                format!("expanding mounts failed: invalid template in volume option {key:?}")
+            })?;
+        }
         let target = &mount.target;
         mount.target = expand(target, context).map_err(|e| failed("target", target, e))?;
     }

@@ -33,4 +33,5 @@ pub mod v1;
 pub mod v2;
 pub mod validity;
 pub mod volume;
+pub mod volume_options;
 pub mod wire;

@@ -244,7 +244,7 @@ pub(crate) fn network() -> Network {
     }
 }
 
-fn service() -> Service {
+pub(crate) fn service() -> Service {
     let update = UpdateStatus {
         state: UpdateState::RollbackPaused,
         started: Some(Wall(5)),

@@ -15,6 +15,7 @@ use super::service::{
     TaskSpec,
 };
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
+use super::volume_options::MountOptions;
 
 /// Smallest CPU limit or reservation: 0.001 of a CPU.
 pub const NANO_CPUS_MIN: u64 = 1_000_000;
@@ -152,6 +153,9 @@ fn check_task(task: &TaskSpec) -> Result<(), BadSpec> {
 
 fn check_volume(mount: &Mount) -> Result<(), BadSpec> {
     let MountKind::Volume { labels, .. } = &mount.kind else { return Ok(()) };
+    if let Err(why) = MountOptions::parse(&mount.driver_options) {
+        return refuse(format!("invalid mount config for type \"volume\": {why}"));
+    }
     for label in [LABEL_PINNED, LABEL_SHAREABLE] {
         if let Some(value) = labels.get(label).filter(|it| *it != "true" && *it != "false") {
             return refuse(format!(
@@ -314,6 +318,34 @@ fn check_reach(port: &Port) -> Result<(), BadSpec> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn spec_with_label(label: &str, value: &str) -> ServiceSpec {
+        let mut spec = crate::model::sample::service().spec;
+        spec.endpoint.ports.clear();
+        spec.task.resources = Default::default();
+        spec.mode = Mode::Replicated { replicas: 1 };
+        let kind = MountKind::Volume {
+            name: "data".to_owned(),
+            labels: [(label.to_owned(), value.to_owned())].into(),
+            no_copy: false,
+            subpath: String::new(),
+        };
+        spec.task.container.mounts = vec![Mount::new("/data".to_owned(), false, kind)];
+        spec
+    }
+
+    #[test]
+    fn a_bad_volume_label_is_refused_in_a_request_but_still_decodes() {
+        for label in [LABEL_PINNED, LABEL_SHAREABLE] {
+            for value in ["true", "false"] {
+                spec_with_label(label, value).validate_request().unwrap();
+            }
+            let bad = spec_with_label(label, "no");
+            let refused = bad.clone().validate_request().unwrap_err().to_string();
+            assert!(refused.contains(&format!("{label} must be \"true\" or")), "{refused}");
+            postcard::from_bytes::<ValidSpec>(&postcard::to_stdvec(&bad).unwrap()).unwrap();
+        }
+    }
 
     #[test]
     fn cpus_print_as_in_go() {

@@ -34,6 +34,12 @@ pub fn is_node_local(driver_options: &Labels) -> bool {
     driver_options.get("type").is_none_or(|kind| !NON_LOCAL_TYPES.contains(&kind.as_str()))
 }
 
+/// Whether a volume has a generated name: 64 hexadecimal digits, as in Docker.
+#[must_use]
+pub fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// A named volume that exists on a node, as the node reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeVolume {

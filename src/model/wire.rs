@@ -53,6 +53,8 @@ impl Kind {
     pub const IMAGE: Self = Self(68);
     /// One volume.
     pub const VOLUME: Self = Self(69);
+    /// The driver options of one volume.
+    pub const VOLUME_OPTIONS: Self = Self(82);
     /// Names of the volumes that a task uses.
     pub const TASK_VOLUMES: Self = Self(74);
     /// The worker's fence and address book.

@@ -10,15 +10,15 @@ use std::process::{Command, Stdio};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
+use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::Pid;
 use rustix::termios::{Winsize, tcsetwinsize};
 
 use super::Args;
+pub(super) use crate::base::shim_wire::PID_FILE;
 
 /// runc's own log in the task's folder: JSON lines, the last error last.
 pub(super) const RUNC_LOG: &str = "runc.log";
-/// Where runc leaves the number of the container's first process.
-pub(super) const PID_FILE: &str = "pid";
 /// Where runc sends the terminal's master.
 pub(super) const CONSOLE_SOCKET: &str = "console.sock";
 
@@ -32,11 +32,34 @@ pub(super) enum Ends {
     Console,
 }
 
-/// A pipe whose read end does not block.
-pub(super) fn pipe() -> nix::Result<(OwnedFd, OwnedFd)> {
-    let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
-    fcntl(&read, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+/// Creates the FIFO of an output stream. Returns the non-blocking read end and the container's end.
+///
+/// If the shim dies, the container must still be able to shut down. Its end is therefore open for
+/// reading too, so that no write fails with EPIPE, and the daemon can drain the FIFO by its path.
+pub(super) fn output_fifo(path: &Path) -> nix::Result<(OwnedFd, OwnedFd)> {
+    match nix::unistd::unlink(path) {
+        Ok(()) | Err(Errno::ENOENT) => {}
+        Err(errno) => return Err(errno),
+    }
+    nix::unistd::mkfifo(path, Mode::empty())?;
+    let open = |flags| nix::fcntl::open(path, flags | OFlag::O_CLOEXEC, Mode::empty());
+    let (read, write) = (open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)?, open(OFlag::O_RDWR)?);
+    // Lets a process open /dev/stdout after it has changed its user. On the host, the directory
+    // admits only root.
+    fchmod(&write, Mode::from_bits_truncate(0o666))?;
     Ok((read, write))
+}
+
+/// Lets every user in the container open its terminal for writing, as /dev/stdout.
+fn share_terminal(master: &OwnedFd) -> nix::Result<()> {
+    let flags = OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
+    // SAFETY: the request takes its argument by value and accesses no memory.
+    let peer =
+        unsafe { nix::libc::ioctl(master.as_raw_fd(), nix::libc::TIOCGPTPEER, flags.bits()) };
+    let peer = Errno::result(peer)?;
+    // SAFETY: the kernel has just created the descriptor, and nothing else owns it.
+    let peer = unsafe { OwnedFd::from_raw_fd(peer) };
+    fchmod(&peer, Mode::from_bits_truncate(0o622))
 }
 
 /// The socket on which a terminal's master will come.
@@ -56,6 +79,9 @@ pub(super) fn receive_master(listener: &UnixListener) -> io::Result<OwnedFd> {
     let mut fds = receive_fds(&stream)?;
     let master = fds.pop().ok_or(io::ErrorKind::InvalidData)?;
     fcntl(&master, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    if share_terminal(&master).is_err() {
+        // The terminal still works through the descriptors that the process has.
+    }
     Ok(master)
 }
 

@@ -18,7 +18,7 @@ use super::log::{Log, Pumped, Stream};
 use super::reap::{self, End};
 use super::{Args, SetupError, record, system};
 use crate::base::shim_wire::{
-    Exit, KIND_RESIZE, KIND_SIGNAL, KIND_START, Phase, Reply, Request, State, Text,
+    Exit, KIND_RESIZE, KIND_SIGNAL, KIND_START, OUTPUT_FIFOS, Phase, Reply, Request, State, Text,
 };
 
 /// How long after a failed try the exit record is written again.
@@ -95,8 +95,9 @@ impl Container {
             let listener = listener.map_err(|err| system("make a console socket")(errno(&err)))?;
             (Some(listener), Ends::Console)
         } else {
-            let (out, stdout) = child::pipe().map_err(system("make a pipe"))?;
-            let (err, stderr) = child::pipe().map_err(system("make a pipe"))?;
+            let [out, err] = OUTPUT_FIFOS.map(|name| child::output_fifo(&args.dir.join(name)));
+            let (out, stdout) = out.map_err(system("make a pipe"))?;
+            let (err, stderr) = err.map_err(system("make a pipe"))?;
             streams.push(Stream::new(out, "stdout"));
             streams.push(Stream::new(err, "stderr"));
             (None, Ends::Pipes { stdout, stderr })

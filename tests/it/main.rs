@@ -38,6 +38,7 @@ mod runtime;
 mod service;
 mod service_image;
 mod service_requests;
+mod storage;
 mod survival;
 mod terminal;
 mod trust;

@@ -157,7 +157,10 @@ pub(super) fn mount(mount: &Mount) -> json::Mount {
                 no_copy: *no_copy,
                 labels: labels.clone(),
                 subpath: subpath.clone(),
-                driver_config: None,
+                driver_config: (!mount.driver_options.is_empty()).then(|| Driver {
+                    name: "local".to_owned(),
+                    options: mount.driver_options.clone(),
+                }),
             };
             out.volume_options = Some(options).filter(|o| *o != json::VolumeOptions::default());
         }

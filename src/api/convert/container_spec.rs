@@ -123,6 +123,7 @@ fn refuse_zero_bytes(spec: &json::ContainerSpec) -> Result<(), ApiError> {
 fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
     let bind = mount.bind_options.unwrap_or_default();
     let volume = mount.volume_options.unwrap_or_default();
+    let driver = volume.driver_config.unwrap_or_default();
     let tmpfs = mount.tmpfs_options.unwrap_or_default();
     let create_source = bind.create_mountpoint;
     if !tmpfs.options.is_empty() {
@@ -131,13 +132,8 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
     let kind = match mount.r#type.as_str() {
         "bind" => bind_kind(mount.source, mount.read_only, &bind)?,
         "" | "volume" => {
-            let driver = volume.driver_config.unwrap_or_default();
             if !matches!(driver.name.as_str(), "" | "local") {
                 return Err(ApiError::unimplemented("volume drivers other than local"));
-            }
-            // Without them the data would lie on this disk and not where they point.
-            if !driver.options.is_empty() {
-                return Err(ApiError::unimplemented("options of volumes"));
             }
             MountKind::Volume {
                 name: mount.source,
@@ -165,7 +161,11 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
     if create_source && matches!(kind, MountKind::Volume { .. } | MountKind::Tmpfs { .. }) {
         return Err(invalid("BindOptions.CreateMountpoint needs a mount of type \"bind\""));
     }
-    Ok(Mount { create_source, ..Mount::new(mount.target, mount.read_only, kind) })
+    let driver_options = driver.options;
+    if !driver_options.is_empty() && !matches!(kind, MountKind::Volume { .. }) {
+        return Err(invalid("VolumeOptions.DriverConfig needs a mount of type \"volume\""));
+    }
+    Ok(Mount { create_source, driver_options, ..Mount::new(mount.target, mount.read_only, kind) })
 }
 
 /// What `bind-recursive` says, by Docker's rules of what goes together.
@@ -310,6 +310,16 @@ mod tests {
             let refused = mount(asked).unwrap_err().to_string();
             assert!(refused.contains(name), "{refused}");
         }
+    }
+
+    #[test]
+    fn driver_options_are_read_back_and_need_a_volume() {
+        let text = r#"{"Type": "volume", "Source": "v", "VolumeOptions": {"DriverConfig":
+            {"Name": "local", "Options": {"type": "tmpfs", "device": "tmpfs"}}}}"#;
+        let asked: json::Mount = serde_json::from_str(text).unwrap();
+        assert_eq!(crate::api::convert::container::mount(&mount(asked.clone()).unwrap()), asked);
+        let refused = mount(json::Mount { r#type: "bind".to_owned(), ..asked }).unwrap_err();
+        assert!(refused.to_string().contains("DriverConfig needs"), "{refused}");
     }
 
     #[test]

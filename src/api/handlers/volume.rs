@@ -8,8 +8,8 @@ use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
 use crate::daemon::handle::{Failure, SwarmState};
 use crate::daemon::shown::{Volume, volume_usage};
-use crate::model::engine::Labels;
 use crate::model::engine::volume as json;
+use crate::model::volume::is_anonymous;
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 const PRUNE_FILTERS: [&str; 3] = ["all", "label", "label!"];
@@ -57,18 +57,15 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
             asked.driver, asked.driver
         )));
     }
-    if !asked.driver_opts.is_empty() {
-        return Err(ApiError::unimplemented("options of volumes"));
-    }
     let name = if asked.name.is_empty() { random_name()? } else { asked.name };
-    let made = engine.volume_create(&name, &asked.labels)?;
+    let made = engine.volume_create(&name, &asked.labels, &asked.driver_opts)?;
     Ok(Reply::json_with(201, &volume(made)))
 }
 
 /// `DELETE /volumes/{name}`; with `force` one that is not there is no error.
 pub(super) fn remove(engine: &dyn Engine, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
     match found(engine, name) {
-        Ok(_) => engine.volume_remove(name)?,
+        Ok(_) => _ = engine.volume_remove(name)?,
         Err(_) if call.query.flag("force") => {}
         Err(error) => return Err(error),
     }
@@ -96,7 +93,10 @@ pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiEr
     let mut report = json::VolumesPruneReport::default();
     for name in candidates {
         match engine.volume_remove(&name) {
-            Ok(()) => report.volumes_deleted.push(name),
+            Ok(bytes) => {
+                report.space_reclaimed += bytes;
+                report.volumes_deleted.push(name);
+            }
             Err(error) => log::debug!("pruning volumes: {name} stays: {error}"),
         }
     }
@@ -125,11 +125,6 @@ fn random_name() -> Result<String, ApiError> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Docker's names of volumes that nobody named: 64 hexadecimal digits.
-fn is_anonymous(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
 fn found(engine: &dyn Engine, name: &str) -> Result<Volume, ApiError> {
     let all = engine.volumes()?;
     all.into_iter()
@@ -144,7 +139,7 @@ fn volume(volume: Volume) -> json::Volume {
         mountpoint: volume.mountpoint.display().to_string(),
         labels: volume.labels,
         scope: "local".to_owned(),
-        options: Labels::new(),
+        options: volume.options,
         created_at: volume.created.to_string(),
         usage_data: None,
     }

@@ -52,6 +52,7 @@ impl Steps {
                     all.fence = all.fence.max(record.fence);
                     let rebooted = record.boot != self.boot;
                     let TaskRecord { task, networks, own, image, .. } = record;
+                    self.record_grace(&task, &container);
                     let check = self.found_check(&task, &image.to_string(), &container);
                     all.found.push(Found { task, networks, own, container, rebooted, check });
                     continue;
@@ -151,6 +152,15 @@ impl Steps {
         }
         let check = self.found_check(&task, image, &container);
         Found { task, networks, own: None, container, rebooted: !running, check }
+    }
+
+    /// The first release started containers without recording their grace period.
+    fn record_grace(&self, task: &Task, container: &FoundContainer) {
+        if matches!(container, FoundContainer::Running { .. })
+            && let Err(err) = self.runtime.record_grace(task.id, task.spec.container.stop_grace)
+        {
+            log::warn!("task {}: {}", task.id, err.full_text());
+        }
     }
 
     /// The health check of what was found, of which no earlier daemon's probe is left.

@@ -69,6 +69,17 @@ pub enum RuntimeError {
     /// A volume's name, options or state.
     #[error("{0}")]
     Volume(String),
+    /// A file system or its server is unreachable or does not respond.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The source of a mount is below a mount point in fstab that is not mounted.
+    #[error("waiting for {} to be mounted: it is in /etc/fstab and holds {}", .point.display(), .path.display())]
+    NotMounted {
+        /// The mount point.
+        point: PathBuf,
+        /// The source.
+        path: PathBuf,
+    },
     /// The shim did not start, answered nonsense or is gone.
     #[error("the container's shim {0}")]
     Shim(String),
@@ -92,7 +103,11 @@ impl RuntimeError {
                         | nix::libc::EBUSY
                 )
             ),
-            Self::System { .. } | Self::Late { .. } | Self::Shim(_) => true,
+            Self::System { .. }
+            | Self::Late { .. }
+            | Self::Shim(_)
+            | Self::Unavailable(_)
+            | Self::NotMounted { .. } => true,
             Self::Runc(text) => {
                 text.contains("no space left") || text.contains("cannot allocate memory")
             }

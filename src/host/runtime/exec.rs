@@ -243,7 +243,12 @@ impl Streams {
             return Ok(streams);
         }
         let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
-        let pipe = || nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(io::Error::from);
+        let pipe = || -> io::Result<_> {
+            let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
+            // Lets the process open /dev/stdout after it has changed its user.
+            nix::sys::stat::fchmod(&write, nix::sys::stat::Mode::from_bits_truncate(0o666))?;
+            Ok((read, write))
+        };
         if asked.stdin {
             let (read, write) = pipe()?;
             streams.stdin = Some(write);

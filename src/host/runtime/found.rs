@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::error::{Doing, RuntimeError, unless_absent};
+use super::orphan::Orphan;
 use super::remove::remove_exec;
 use super::runc::Traces;
 use super::shim_client::{Received, ShimClient};
@@ -164,6 +165,11 @@ impl Runtime {
     /// How a container is that has no shim. What cannot be read is told and counts as lost: one
     /// bad block must not keep the node from starting.
     fn without_shim(&self, task: TaskId) -> FoundState {
+        if let Some(orphan) = Orphan::find(&self.config, task) {
+            // The watcher stops it and then reports its exit.
+            self.watcher.watch_unconnected(task);
+            return FoundState::Running { pid: orphan.pid, started: Wall(0) };
+        }
         match self.exit_record(task) {
             Ok(Some(exit)) => FoundState::Exited(exit),
             Ok(None) if self.runc.knows(&task.to_string()) => {
@@ -280,6 +286,14 @@ pub(super) fn forget_other_boot(config: &RuntimeConfig) -> Result<(), RuntimeErr
     if !then.is_empty() {
         for task in task_names(&config.exec_root.join("tasks"))? {
             remove_exec(&Places::new(config, task))?;
+        }
+        // A volume's link must not lead to an empty mount point.
+        for point in
+            std::fs::read_dir(config.exec_root.join("volumes")).into_iter().flatten().flatten()
+        {
+            if let Err(err) = std::fs::remove_dir(point.path()) {
+                log::warn!("cannot remove the mount point {:?}: {err}", point.path());
+            }
         }
         let runc = config.exec_root.join("runc");
         remove_tree(&runc).doing("remove", &runc)?;

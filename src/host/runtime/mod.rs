@@ -13,7 +13,8 @@
 //! the way to a running container except the fill of a new volume.
 //!
 //! **Threads.** All calls block and may be made from any thread, for one task by one at a time.
-//! One thread of its own, `containers`, waits for the ends of all of them.
+//! One thread of its own, `containers`, waits for the ends of all of them. Calls that may hang
+//! (`fs_timeout`) and containers without a shim (`orphan`) get temporary threads.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -34,11 +35,13 @@ mod copyup;
 pub mod error;
 pub mod exec;
 mod found;
+mod fs_timeout;
 pub mod inputs;
 mod lease;
 mod log_files;
 pub mod logs;
 mod mounts;
+mod orphan;
 mod overlay;
 mod prepare;
 mod probe;
@@ -61,7 +64,7 @@ pub use probe::Look;
 use cgroup::Cgroups;
 use error::Doing;
 use runc::Runc;
-use volume::Volumes;
+use volume::{Mounter, Volumes};
 use watch::Watcher;
 
 /// How long `runc create` may take: slow cards stall for many seconds. The shim kills it then.
@@ -196,6 +199,11 @@ impl Places {
         self.exec.join("stop-signal")
     }
 
+    /// The stop grace period in microseconds; no file for the default.
+    fn stop_grace(&self) -> PathBuf {
+        self.exec.join("stop-grace")
+    }
+
     fn exit_record(&self) -> PathBuf {
         self.data.join("exit")
     }
@@ -236,7 +244,9 @@ impl Runtime {
             overlay::make_dir(&root.join("tasks"), 0o711)?;
         }
         found::forget_other_boot(&config)?;
-        let volumes = Volumes::open(config.data_root.join("volumes"))?;
+        let mounter =
+            Mounter { data_root: config.data_root.clone(), exec_root: config.exec_root.clone() };
+        let volumes = Volumes::open(config.data_root.join("volumes"), mounter)?;
         let status =
             std::fs::read_to_string("/proc/self/status").doing("read", "/proc/self/status")?;
         let lease = lease::Lease::open(&config.exec_root)?;

@@ -12,11 +12,13 @@ use serde_json::{Value, json};
 
 use super::bundle::DeviceNode;
 use super::error::{Doing, RuntimeError};
+use super::fs_timeout;
 use super::inputs::ContainerInputs;
 use super::rootdir::RootDir;
 use super::volume::Volumes;
 use crate::base::id::TaskId;
-use crate::model::service::{Device, Mount, MountKind, Propagation};
+use crate::host::mount_table;
+use crate::model::service::{Device, Labels, Mount, MountKind, Propagation};
 
 /// Where the tiny first process is mounted.
 pub(super) const INIT_PATH: &str = "/sbin/docker-init";
@@ -120,7 +122,7 @@ pub(super) fn user_mounts(
             continue;
         }
         let name = Volumes::anonymous_name(task, &target);
-        let source = volumes.ensure(&name, &crate::model::service::Labels::new())?;
+        let source = volumes.ensure(&name, &Labels::new(), &Labels::new())?;
         mounts.push(BindMount::bind(&source, &target, false));
         fills.push(Fill { volume: name, target });
     }
@@ -143,28 +145,23 @@ fn user_mount(
     fills: &mut Vec<Fill>,
     can_rro: bool,
 ) -> Result<BindMount, RuntimeError> {
-    if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind
-        && mount.create_source
-        && source.starts_with('/')
-        && !Path::new(source).exists()
-    {
-        let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(source);
-        created.doing("create the bind source", source)?;
+    if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind {
+        prepare_source(source, mount.create_source)?;
     }
     match &mount.kind {
         MountKind::Bind { source, propagation, non_recursive } => {
             let access = access(mount.read_only, *non_recursive, can_rro);
-            bind_mount(source, target, access, *propagation, *non_recursive)
+            Ok(bind_mount(source, target, access, *propagation, *non_recursive))
         }
         MountKind::BindReadOnly { source, propagation, recursive } => {
             let access = access_below(*recursive, can_rro)?;
-            bind_mount(source, target, access, *propagation, false)
+            Ok(bind_mount(source, target, access, *propagation, false))
         }
         MountKind::Volume { name, labels, no_copy, subpath } => {
             let anonymous = name.is_empty();
             let name =
                 if anonymous { Volumes::anonymous_name(task, &target) } else { name.clone() };
-            let mut source = volumes.ensure(&name, labels)?;
+            let mut source = volumes.ensure(&name, labels, &mount.driver_options)?;
             if subpath.is_empty() {
                 if !no_copy {
                     fills.push(Fill { volume: name, target: target.clone() });
@@ -228,23 +225,45 @@ pub(super) fn can_rro() -> bool {
     done == 0 || Errno::last() != Errno::ENOSYS
 }
 
+/// Fails with [`RuntimeError::NotMounted`] if `path` is on a file system in fstab that is missing.
+pub(super) fn require_mounted(path: &Path) -> Result<(), RuntimeError> {
+    match mount_table::missing_mount(path).doing("read the mount tables for", path)? {
+        Some(point) => Err(RuntimeError::NotMounted { point, path: path.to_owned() }),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the source of a bind mount exists and responds. With `create`, creates a missing one.
+fn prepare_source(source: &str, create: bool) -> Result<(), RuntimeError> {
+    if !source.starts_with('/') {
+        let why = format!("invalid mount path: '{source}' mount path must be absolute");
+        return Err(invalid("bind", why));
+    }
+    let path = PathBuf::from(source);
+    fs_timeout::run(Path::new(source), &format!("the file system of {source}"), move || {
+        require_mounted(&path)?;
+        if create && !path.exists() {
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&path);
+            created.doing("create the bind source", &path)?;
+        }
+        match fs_timeout::probe(&path) {
+            Ok(()) => Ok(()),
+            Err(Errno::ENOENT) => {
+                let why = format!("bind source path does not exist: {}", path.display());
+                Err(invalid("bind", why))
+            }
+            Err(errno) => Err(errno).doing("look at the bind source", &path),
+        }
+    })
+}
+
 fn bind_mount(
     source: &str,
     target: String,
     access: &str,
     propagation: Propagation,
     non_recursive: bool,
-) -> Result<BindMount, RuntimeError> {
-    if !source.starts_with('/') {
-        let why = format!("invalid mount path: '{source}' mount path must be absolute");
-        return Err(invalid("bind", why));
-    }
-    if let Err(err) = std::fs::metadata(source) {
-        if err.kind() == std::io::ErrorKind::NotFound {
-            return Err(invalid("bind", format!("bind source path does not exist: {source}")));
-        }
-        return Err(err).doing("look at the bind source", source);
-    }
+) -> BindMount {
     let name = match propagation {
         Propagation::Rprivate => "rprivate",
         Propagation::Private => "private",
@@ -255,7 +274,7 @@ fn bind_mount(
     };
     let bind = if non_recursive { "bind" } else { "rbind" };
     let options = vec![bind.to_owned(), name.to_owned(), access.to_owned()];
-    Ok(BindMount { target, kind: "bind", source: PathBuf::from(source), options, propagation })
+    BindMount { target, kind: "bind", source: PathBuf::from(source), options, propagation }
 }
 
 /// The device nodes behind `--device`; a folder stands for all devices in it.
@@ -356,7 +375,7 @@ mod tests {
 
     #[test]
     fn a_missing_source_is_dockers_error() {
-        let err = bind_mount("/nope/x", "/x".into(), "rw", Propagation::Rprivate, false);
+        let err = prepare_source("/nope/x", false);
         assert_eq!(
             err.unwrap_err().to_string(),
             "invalid mount config for type \"bind\": bind source path does not exist: /nope/x"

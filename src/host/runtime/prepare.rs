@@ -126,6 +126,7 @@ impl Runtime {
         std::fs::write(&path, config.to_string()).doing("write", &path)?;
         let path = places.stop_signal();
         std::fs::write(&path, inputs.stop_signal()).doing("write", &path)?;
+        self.record_grace(task, spec.stop_grace)?;
         let path = places.shim_args();
         let args = self.shim_args(&id, inputs, places)?;
         let bytes = args.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
@@ -391,7 +392,7 @@ mod tests {
     #[test]
     fn volumes_in_use_are_those_that_are_mounted() {
         let root = std::env::temp_dir().join(format!("skep-volume-names-{}", std::process::id()));
-        let volumes = Volumes::open(root.clone()).unwrap();
+        let volumes = Volumes::for_test(root.clone());
         let mount = |name: &str, target: &str| Mount {
             create_source: false,
             driver_options: Default::default(),

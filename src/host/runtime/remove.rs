@@ -7,6 +7,7 @@ use std::time::Instant;
 use nix::unistd::Pid;
 
 use super::error::{Doing, RuntimeError, unless_absent};
+use super::orphan::Orphan;
 use super::overlay::{is_mounted, unmount};
 use super::shim_client::{ShimClient, is_final};
 use super::volume::{self, VolumeUser, is_user};
@@ -27,6 +28,9 @@ impl Runtime {
         let (places, id) = (self.places(task), task.to_string());
         self.end_shim(task, &places)?;
         hit(Point::ContainerShimEnded);
+        if let Some(orphan) = Orphan::find(&self.config, task) {
+            orphan.stop();
+        }
         if self.runc.knows(&id) && !places.exit_record().exists() && places.data.exists() {
             // Kept so that what is found later is an end and not an unstarted container.
             let path = places.lost();
@@ -42,6 +46,8 @@ impl Runtime {
         hit(Point::ContainerCgroupRemoved);
         remove_exec(&places)?;
         hit(Point::ContainerExecRemoved);
+        // If the list is unreadable, the volumes stay mounted until their next use or removal.
+        self.volumes.release(&volume::read_list(&places.volumes()).unwrap_or_default());
         Ok(())
     }
 
@@ -64,11 +70,11 @@ impl Runtime {
         Ok(())
     }
 
-    /// Removes a volume that no task uses; Docker's words otherwise.
+    /// Removes a volume that no task uses, and returns the bytes that its files took.
     ///
     /// # Errors
     /// When there is none of that name, it is in use, or the disk does not let go of it.
-    pub fn remove_volume(&self, name: &str) -> Result<(), RuntimeError> {
+    pub fn remove_volume(&self, name: &str) -> Result<u64, RuntimeError> {
         self.volumes.remove(name, || self.volume_users())
     }
 

@@ -131,14 +131,7 @@ impl Runc {
 
     /// How far the container of this name has come, as far as runc's own files tell.
     pub(super) fn traces(&self, id: &str) -> Traces {
-        let folder = self.root.join(id);
-        if !folder.join("state.json").exists() {
-            Traces::Parts
-        } else if folder.join("exec.fifo").exists() {
-            Traces::Created
-        } else {
-            Traces::Started
-        }
+        traces(&self.root, id)
     }
 
     /// Kills and forgets a container; none of that name is fine.
@@ -154,6 +147,18 @@ impl Runc {
         }
         let text = String::from_utf8_lossy(&output.stderr);
         Err(RuntimeError::Runc(format!("runc delete failed: {}", text.trim())))
+    }
+}
+
+/// As [`Runc::traces`], for runc's state directory `root`.
+pub(super) fn traces(root: &Path, id: &str) -> Traces {
+    let folder = root.join(id);
+    if !folder.join("state.json").exists() {
+        Traces::Parts
+    } else if folder.join("exec.fifo").exists() {
+        Traces::Created
+    } else {
+        Traces::Started
     }
 }
 

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::error::{Doing, RuntimeError};
+use super::orphan::{self, Orphan};
 use super::shim_client::{Answer, ShimClient, is_final};
-use super::{Places, Runtime, SHIM_LIMIT, START_LIMIT, signals};
+use super::{Places, Runtime, SHIM_LIMIT, START_LIMIT};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::failpoint::{Point, hit};
@@ -110,9 +111,11 @@ impl Runtime {
     /// # Errors
     /// As [`signal`](Self::signal).
     pub fn stop(&self, task: TaskId) -> Result<bool, RuntimeError> {
-        let name = std::fs::read_to_string(self.places(task).stop_signal()).unwrap_or_default();
-        let number = signals::number(&name).unwrap_or(nix::libc::SIGTERM);
-        let sent = self.signal(task, number)?;
+        let number = orphan::stop_signal(&self.places(task));
+        let sent = self.signal(task, number).or_else(|err| {
+            // The shim does not respond, and SIGKILL follows after the grace period.
+            Orphan::find(&self.config, task).map(|it| it.signal(number)).ok_or(err)
+        })?;
         self.thaw(task);
         Ok(sent)
     }
@@ -138,8 +141,10 @@ impl Runtime {
         let sent = self.signal(task, nix::libc::SIGKILL).or_else(|err| {
             log::warn!("task {task}: {}; killing it", err.full_text());
             self.end_by_force(task, &self.places(task))?;
-            Ok(true)
+            Ok::<_, RuntimeError>(true)
         })?;
+        let kill_orphan = |orphan: Orphan| orphan.signal(nix::libc::SIGKILL);
+        let sent = sent || Orphan::find(&self.config, task).is_some_and(kill_orphan);
         self.thaw(task);
         Ok(sent)
     }

@@ -1,4 +1,5 @@
-//! Volumes of the local driver: `volumes/NAME/_data` below the data root.
+//! Volumes of the local driver: `volumes/NAME/_data` below the data root. A volume with driver
+//! options is a mount instead; see `options` and `mounter`.
 //!
 //! A volume appears by a rename, so there is never half of one. One lock orders making and removing;
 //! how one is filled from an image is beside, in `fill`.
@@ -6,8 +7,12 @@
 //! A volume vanishes by a rename too, to `.-NUMBER`, before its content goes. What a daemon that
 //! died left under such a name, or half-made under `.NAME`, the next one clears.
 
+mod driver;
 mod fill;
 mod index;
+mod mounter;
+mod options;
+mod size;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,6 +22,8 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 pub use self::index::Index;
+pub(super) use self::mounter::Mounter;
+pub use self::options::has_options;
 use super::error::{Doing, RuntimeError, unless_absent};
 use super::mounts::clean;
 use super::overlay::make_dir;
@@ -24,9 +31,12 @@ use crate::base::chain;
 use crate::base::id::TaskId;
 use crate::base::time::Wall;
 use crate::host::disk::ledger::{self, LedgerError};
+use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::failpoint::{Point, hit};
 use crate::host::tree;
 use crate::model::service::Labels;
+use crate::model::volume::is_node_local;
+use crate::model::volume_options::MountOptions;
 use crate::model::wire::Kind;
 
 /// The longest name of a volume; a folder's name cannot be longer.
@@ -53,6 +63,7 @@ pub struct Volumes {
     /// The number of the next folder that is removed.
     gone: AtomicU64,
     index: Index,
+    mounter: Mounter,
 }
 
 /// One volume.
@@ -62,6 +73,8 @@ pub struct Volume {
     pub name: String,
     /// Its labels.
     pub labels: Labels,
+    /// Its driver options, which may contain a password.
+    pub options: Labels,
     /// When it was made.
     pub created: Wall,
     /// Where its content is.
@@ -128,12 +141,19 @@ pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
 }
 
 impl Volumes {
-    pub(super) fn open(root: PathBuf) -> Result<Self, RuntimeError> {
+    pub(super) fn open(root: PathBuf, mounter: Mounter) -> Result<Self, RuntimeError> {
         make_dir(&root, 0o711)?;
-        let volumes =
-            Self { root, lock: Mutex::new(()), gone: AtomicU64::new(0), index: Index::new() };
+        let volumes = Self {
+            root,
+            lock: Mutex::new(()),
+            gone: AtomicU64::new(0),
+            index: Index::new(),
+            mounter,
+        };
         volumes.clear_leftovers()?;
-        volumes.index.load(volumes.list()?.into_iter().map(|volume| (volume.name, true)));
+        volumes.index.load(
+            volumes.list()?.into_iter().map(|volume| (volume.name, is_node_local(&volume.options))),
+        );
         Ok(volumes)
     }
 
@@ -228,38 +248,96 @@ impl Volumes {
         check_name(name).ok()?;
         let folder = self.root.join(name);
         let mountpoint = folder.join(DATA);
-        let meta = std::fs::symlink_metadata(&mountpoint).ok().filter(|meta| meta.is_dir())?;
+        let directory = if has_options(&folder) { &folder } else { &mountpoint };
+        let meta = std::fs::symlink_metadata(directory).ok().filter(|meta| meta.is_dir())?;
+        let options = options::read(&folder).unwrap_or_else(|err| {
+            log::error!("{err}");
+            Labels::new()
+        });
         let about = About::read(&folder);
         let created = match about.created_us {
             0 => meta.modified().map_or(Wall(0), wall),
             us => Wall(us),
         };
-        Some(Volume { name: name.to_owned(), labels: about.labels, created, mountpoint })
+        Some(Volume { name: name.to_owned(), labels: about.labels, options, created, mountpoint })
     }
 
-    /// Makes a volume, or finds the one of that name.
+    /// Creates a volume, or returns the existing one of that name. Mounts nothing.
     ///
     /// # Errors
-    /// When the name cannot be one, or the disk does not take it.
-    pub fn create(&self, name: &str, labels: &Labels) -> Result<Volume, RuntimeError> {
-        self.ensure(name, labels)?;
+    /// When the name or the options are invalid, the volume exists with other options, or the disk
+    /// refuses.
+    pub fn create(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<Volume, RuntimeError> {
+        self.find_or_add(name, labels, options)?;
         let found = self.get(name);
         found.ok_or_else(|| RuntimeError::Volume(format!("get {name}: no such volume")))
     }
 
-    /// The folder with the content of a volume, which is made where it is missing.
-    pub(super) fn ensure(&self, name: &str, labels: &Labels) -> Result<PathBuf, RuntimeError> {
-        check_name(name)?;
-        let guard = self.guard();
-        let folder = self.root.join(name);
-        let data = folder.join(DATA);
-        if data.is_dir() {
-            // The directory may have been restored from a backup while the daemon was running.
-            self.index.insert(name, true);
-            drop(guard);
-            fill::finish(&folder)?;
-            return Ok(data);
+    /// The directory with the content of a volume, for a task that has the volume in its list.
+    /// Creates and mounts the volume if necessary.
+    pub(super) fn ensure(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<PathBuf, RuntimeError> {
+        let options = self.find_or_add(name, labels, options)?;
+        if !options.is_empty() {
+            return self.mounter.mount(name, options);
         }
+        let folder = self.root.join(name);
+        fill::finish(&folder)?;
+        Ok(folder.join(DATA))
+    }
+
+    /// Unmounts those of these volumes that no task uses any more. A failure is only logged,
+    /// because a hung server must not keep a task from ending.
+    pub(super) fn release(&self, names: &[String]) {
+        for name in names {
+            if let Err(err) = self.mounter.unmount_if_unused(name) {
+                log::warn!("cannot unmount volume {name}: {}", err.full_text());
+            }
+        }
+    }
+
+    /// Returns the options that the volume has. Empty `wanted` options accept any.
+    fn find_or_add(
+        &self,
+        name: &str,
+        labels: &Labels,
+        wanted: &Labels,
+    ) -> Result<Labels, RuntimeError> {
+        check_name(name)?;
+        MountOptions::parse(wanted)
+            .map_err(|why| RuntimeError::Volume(format!("create {name}: {why}")))?;
+        let _guard = self.guard();
+        let folder = self.root.join(name);
+        let options = if has_options(&folder) {
+            options::link(&folder, &self.mounter.point(name))?;
+            options::read(&folder)?
+        } else if folder.join(DATA).is_dir() {
+            Labels::new()
+        } else {
+            self.add(name, labels, wanted)?;
+            wanted.clone()
+        };
+        // An existing directory may have been restored from a backup while the daemon was running.
+        self.index.insert(name, is_node_local(&options));
+        if !wanted.is_empty() && *wanted != options {
+            return Err(RuntimeError::Volume(format!(
+                "volume {name} exists on this node with other driver options: use another name, or \
+                 remove it with 'skep volume rm {name}'"
+            )));
+        }
+        Ok(options)
+    }
+
+    fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
         let early = self.root.join(format!(".{name}"));
         if early.exists() {
             // Of a try that failed. What cannot be removed is not in the way.
@@ -268,25 +346,35 @@ impl Volumes {
                 log::error!("{}", err.full_text());
             }
         }
-        make_dir(&early.join(DATA), 0o755)?;
+        if options.is_empty() {
+            make_dir(&early.join(DATA), 0o755)?;
+        } else {
+            make_dir(&early, 0o700)?;
+            options::write(&early, options, &self.mounter.point(name))?;
+        }
         std::fs::set_permissions(&early, std::os::unix::fs::PermissionsExt::from_mode(0o701))
             .doing("set the mode of", &early)?;
         let about = About { labels: labels.clone(), created_us: wall(SystemTime::now()).0 };
         about.write(&early)?;
+        let folder = self.root.join(name);
         std::fs::rename(&early, &folder).doing("make the volume", &folder)?;
-        self.index.insert(name, true);
-        drop(guard);
-        Ok(data)
+        if !options.is_empty() {
+            // After a power cut, a task would create a plain volume in place of a lost one.
+            HostDisk.sync_dir(&self.root).doing("sync", &self.root)?;
+        }
+        Ok(())
     }
 
     /// Removes a volume that none of `users` uses: the second of each pair are its volumes, and
-    /// its anonymous ones are its own whether or not they are listed.
+    /// its anonymous ones are its own whether or not they are listed. Returns the bytes of its files.
     pub(super) fn remove(
         &self,
         name: &str,
         users: impl FnOnce() -> Result<Vec<VolumeUser>, RuntimeError>,
-    ) -> Result<(), RuntimeError> {
+    ) -> Result<u64, RuntimeError> {
         check_name(name)?;
+        // A new volume of this name must not find the old one's mount.
+        self.mounter.unmount_if_unused(name)?;
         let guard = self.guard();
         if self.get(name).is_none() {
             return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
@@ -297,7 +385,9 @@ impl Volumes {
             let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
             return Err(RuntimeError::Volume(text));
         }
-        self.remove_folder(name, guard)
+        let aside = self.detach(name, guard)?;
+        let bytes = size::of(&aside.join(DATA));
+        remove_tree(&aside).map(|()| bytes)
     }
 
     /// Removes the anonymous volumes of a task.
@@ -306,19 +396,19 @@ impl Volumes {
             let guard = self.guard();
             // Unless somebody has just removed it.
             if self.get(&volume.name).is_some() {
-                self.remove_folder(&volume.name, guard)?;
+                remove_tree(&self.detach(&volume.name, guard)?)?;
             }
         }
         Ok(())
     }
 
-    /// The folder vanishes at once; its content goes after that, and holds up no other volume.
-    fn remove_folder(&self, name: &str, guard: MutexGuard<'_, ()>) -> Result<(), RuntimeError> {
+    /// Renames a volume's directory and releases the lock, so that deleting it blocks no other volume.
+    fn detach(&self, name: &str, guard: MutexGuard<'_, ()>) -> Result<PathBuf, RuntimeError> {
         let aside = self.put_aside(&self.root.join(name))?;
         self.index.remove(name);
         drop(guard);
         hit(Point::ContainerVolumeAside);
-        remove_tree(&aside)
+        Ok(aside)
     }
 
     fn guard(&self) -> MutexGuard<'_, ()> {
@@ -369,112 +459,4 @@ fn check_name(name: &str) -> Result<(), RuntimeError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[allow(clippy::disallowed_methods, reason = "the golden bytes are a file")]
-    fn its_file_is_frozen_and_damage_loses_no_volume() {
-        let root = std::env::temp_dir().join(format!("skep-volume-file-{}", std::process::id()));
-        let volumes = Volumes::open(root.clone()).unwrap();
-        let about = About { labels: Labels::from([("k".into(), "v".into())]), created_us: 300 };
-        let bytes =
-            crate::model::wire::encode(Kind::VOLUME, ABOUT_VERSION, &about, 1 << 10).unwrap();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../tests/data/wire/volume-1.hex"]
-            .assert_eq(&format!("{hex}\n"));
-        let made = volumes.create("data", &about.labels).unwrap();
-        let path = root.join("data").join(ABOUT);
-        let good = std::fs::read(&path).unwrap();
-        for bad in [&good[..good.len() - 1], b"", b"{}"] {
-            std::fs::write(&path, bad).unwrap();
-            assert!(ledger::read::<About>(&path, Kind::VOLUME, ABOUT_VERSION).is_err());
-            let found = volumes.list().unwrap();
-            assert_eq!((found.len(), &found[0].name[..]), (1, "data"));
-            assert!(found[0].labels.is_empty());
-        }
-        std::fs::write(&path, good).unwrap();
-        assert_eq!(volumes.list().unwrap(), [made]);
-        std::fs::remove_dir_all(root).unwrap();
-    }
-
-    #[test]
-    fn leftovers_are_cleared() {
-        let root = std::env::temp_dir().join(format!("skep-volume-left-{}", std::process::id()));
-        for name in [".data", ".-7", "kept"] {
-            std::fs::create_dir_all(root.join(name).join(DATA).join("much")).unwrap();
-        }
-        let volumes = Volumes::open(root.clone()).unwrap();
-        volumes.create("data", &Labels::new()).unwrap();
-        let names = || {
-            let entries = std::fs::read_dir(&root).unwrap();
-            let mut names: Vec<_> = entries.map(|e| e.unwrap().file_name()).collect();
-            names.sort();
-            names
-        };
-        let until = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while names() != ["data", "kept"] {
-            assert!(std::time::Instant::now() < until, "{:?}", names());
-            std::thread::yield_now();
-        }
-        std::fs::remove_dir_all(root).unwrap();
-    }
-
-    /// Runs itself once more with so few descriptors that none can be held for each level.
-    #[test]
-    fn a_deep_volume_is_removed_with_few_descriptors() {
-        const AGAIN: &str = "SKEP_TEST_FEW_DESCRIPTORS";
-        if std::env::var_os(AGAIN).is_none() {
-            let name =
-                "host::runtime::volume::tests::a_deep_volume_is_removed_with_few_descriptors";
-            let again = std::process::Command::new("sh")
-                .args(["-c", "ulimit -n 64 && exec \"$0\" --exact \"$1\""])
-                .arg(std::env::current_exe().unwrap())
-                .arg(name)
-                .env(AGAIN, "1")
-                .output()
-                .unwrap();
-            let said = String::from_utf8_lossy(&again.stdout);
-            assert!(again.status.success() && said.contains("1 passed"), "{said}");
-            return;
-        }
-        let root = std::env::temp_dir().join(format!("skep-volume-deep-{}", std::process::id()));
-        let volumes = Volumes::open(root.clone()).unwrap();
-        let data = volumes.ensure("deep", &Labels::new()).unwrap();
-        std::fs::create_dir_all(data.join("d/".repeat(1_500))).unwrap();
-        volumes.remove("deep", || Ok(Vec::new())).unwrap();
-        assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
-        std::fs::remove_dir(root).unwrap();
-    }
-
-    #[test]
-    fn making_listing_and_removing() {
-        let root = std::env::temp_dir().join(format!("skep-volumes-{}", std::process::id()));
-        let volumes = Volumes::open(root.clone()).unwrap();
-        let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
-        let made = volumes.create("data", &labels).unwrap();
-        assert_eq!(made.labels, labels);
-        assert_eq!(volumes.create("data", &Labels::new()).unwrap(), made);
-        let task = TaskId::new(7);
-        volumes.ensure(&Volumes::anonymous_name(task, "/x"), &Labels::new()).unwrap();
-        assert_eq!(volumes.list().unwrap().len(), 2);
-        volumes.remove_of(TaskId::new(8)).unwrap();
-        volumes.remove_of(task).unwrap();
-        assert_eq!(volumes.list().unwrap(), vec![made]);
-        let users = || Ok(vec![(task, vec!["data".to_owned()])]);
-        let err = volumes.remove("data", users).unwrap_err().to_string();
-        assert_eq!(err, format!("remove data: volume is in use - [{task}]"));
-        let unlisted = Volumes::anonymous_name(task, "/of/image");
-        volumes.ensure(&unlisted, &Labels::new()).unwrap();
-        let err = volumes.remove(&unlisted, users).unwrap_err().to_string();
-        assert_eq!(err, format!("remove {unlisted}: volume is in use - [{task}]"));
-        volumes.remove(&unlisted, || Ok(vec![(TaskId::new(8), Vec::new())])).unwrap();
-        volumes.remove("data", || Ok(Vec::new())).unwrap();
-        let err = volumes.remove("data", || Ok(Vec::new())).unwrap_err().to_string();
-        assert_eq!(err, "get data: no such volume");
-        for bad in ["x", "", "../x", "a/b", ".hidden", "a b"] {
-            assert!(volumes.create(bad, &labels).is_err(), "{bad}");
-        }
-        std::fs::remove_dir_all(root).unwrap();
-    }
-}
+mod tests;

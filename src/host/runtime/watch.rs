@@ -1,7 +1,8 @@
 //! The thread that waits for the ends of all containers.
 //!
 //! It holds one connection to each shim. A shim that says that its container ended is dismissed
-//! once the exit record is durable; one that closes without a word is lost.
+//! once the exit record is durable; one that closes without a word is lost, and its container is
+//! stopped before its exit is reported.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +15,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use super::error::{Doing, RuntimeError};
 use super::found::read_exit;
+use super::orphan::Orphan;
 use super::shim_client::{Received, ShimClient};
 use super::{EVENTS_MAX, ExitEvent, ExitRecord, Places, RuntimeConfig, Shared, has_shim};
 use crate::base::id::TaskId;
@@ -244,6 +246,9 @@ impl Watch {
             // Cleaned up: there is nobody to tell about it.
             return Next::Over;
         }
+        if let Some(orphan) = Orphan::find(&self.config, task) {
+            return self.stop_orphan(task, orphan);
+        }
         match read_exit(&places, task) {
             Ok(exit) => self.tell(task, exit.unwrap_or_else(ExitRecord::lost)),
             Err(err) => {
@@ -252,6 +257,24 @@ impl Watch {
             }
         }
         Next::Over
+    }
+
+    /// Uses a thread, because the grace period must not delay the exits of other containers.
+    fn stop_orphan(&self, task: TaskId, orphan: Orphan) -> Next {
+        let events = self.events.clone();
+        let stop = move || {
+            orphan.stop();
+            if events.send_blocking(ExitEvent { task, exit: ExitRecord::lost() }).is_err() {
+                log::debug!("task {task} exited after the daemon stopped");
+            }
+        };
+        match std::thread::Builder::new().name("orphan".to_owned()).spawn(stop) {
+            Ok(_) => Next::Over,
+            Err(err) => {
+                log::warn!("task {task}: cannot start a thread to stop its container: {err}");
+                Next::Later
+            }
+        }
     }
 
     fn tell(&self, task: TaskId, exit: ExitRecord) {

@@ -119,6 +119,13 @@ impl Worker {
             }
             Outcome::Remembered => machine.retry = None,
             Outcome::Late => {}
+            Outcome::AwaitsMount { err, .. } => {
+                (machine.host, machine.retry, machine.awaits_mount) = (Host::Parts, None, true);
+                // After a reboot the state is already `running`, and states never go back.
+                let state = machine.status.state.max(TaskState::Preparing);
+                machine.set_err(state, now.wall, "preparing", err);
+                machine.status.pid = 0;
+            }
             Outcome::Failed { err, temporary, starting } => {
                 // Without a manager there is nobody who could do better.
                 let enough = self.session.is_open() && machine.is_tried_enough(now.mono);

@@ -55,6 +55,11 @@ pub enum Input {
         /// How.
         outcome: Outcome,
     },
+    /// The file system that a task waits for after [`Outcome::AwaitsMount`] has been mounted.
+    Mounted {
+        /// The task.
+        task: TaskId,
+    },
     /// A probe ended, or will not be run.
     Probed {
         /// Whose.
@@ -110,6 +115,14 @@ pub enum Outcome {
     Remembered,
     /// A start came too late for the task's lease: nothing was done.
     Late,
+    /// The task cannot be prepared until a file system is mounted. It waits without a time limit
+    /// for [`Input::Mounted`].
+    AwaitsMount {
+        /// The mount point.
+        point: String,
+        /// The reason, for the user.
+        err: String,
+    },
     /// It did not work.
     Failed {
         /// For the user: what was being done, to what, why not.

@@ -28,6 +28,9 @@ pub const MESSAGE_RESTARTED: &str = "restarted after reboot";
 /// Error of a task that was stopped because its lease ran out.
 pub const ERR_CUT_OFF: &str = "stopped: no manager was heard (on-disconnect=stop)";
 
+/// Error of a task whose shim died.
+const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the container (exit code unknown)";
+
 /// What the host has of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Host {
@@ -140,6 +143,8 @@ pub(super) struct Machine {
     pub(super) exit: Option<Exit>,
     pub(super) stopping: Option<Stopping>,
     pub(super) retry: Option<Retry>,
+    /// It cannot be prepared until a file system is mounted.
+    pub(super) awaits_mount: bool,
     /// The first table of routes that holds its ports, and when that was made.
     pub(super) ports_in: Option<(u64, Time)>,
     /// Since when a link that one of its ports is to be on has no address; it waits for one.
@@ -189,6 +194,7 @@ impl Machine {
             exit: None,
             stopping: None,
             retry: None,
+            awaits_mount: false,
             ports_in: None,
             no_link: None,
             open_ports: Vec::new(),
@@ -423,7 +429,7 @@ impl Machine {
         } else if asked {
             (TaskState::Shutdown, "shutdown", self.stop_err())
         } else if exit.shim_lost {
-            failed("shim lost".to_owned())
+            failed(ERR_SHIM_LOST.to_owned())
         } else if exit.code == 0 {
             // It coped with the loss of one of its processes.
             (TaskState::Complete, "finished", String::new())

@@ -136,6 +136,11 @@ impl Worker {
                 return self.renew(out);
             }
             Input::Acted { task, outcome } => self.acted(now, task, outcome),
+            Input::Mounted { task } => {
+                if let Some(machine) = self.tasks.get_mut(&task) {
+                    machine.awaits_mount = false;
+                }
+            }
             Input::Probed { task, probed } => self.probed(now, task, &probed),
             Input::Exited { task, exit } => {
                 if let Some(machine) = self.tasks.get_mut(&task) {

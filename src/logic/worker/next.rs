@@ -47,6 +47,7 @@ pub(super) fn next(machine: &Machine, now: Time, applied: u64) -> Step {
     match (step, machine.retry) {
         // A record that could not be written holds up no signal.
         (Step::Act(Doing::Stop | Doing::Kill), _) => step,
+        (Step::Act(Doing::Prepare), _) if machine.awaits_mount => Step::Idle,
         (Step::Act(_), Some(retry)) if now < retry.at => Step::Wait(retry.at),
         (step, _) => step,
     }

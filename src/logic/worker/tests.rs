@@ -314,6 +314,10 @@ impl Lab {
             "removed" => Outcome::Removed,
             "remembered" => Outcome::Remembered,
             "late" => Outcome::Late,
+            "unmounted" => Outcome::AwaitsMount {
+                point: "/usb".to_owned(),
+                err: "waiting for /usb".to_owned(),
+            },
             _ => panic!("unknown outcome {text:?}"),
         };
         let is_unknown = outcome == Outcome::Removed && self.left_out.remove(&task);
@@ -406,6 +410,7 @@ impl Lab {
                 let starting = word == "nostart";
                 self.acted(id(target), Outcome::Failed { err, temporary, starting });
             }
+            "mounted" => self.step(Input::Mounted { task: id(target) }),
             "exited" => {
                 let (code, how) = text.split_once(' ').unwrap_or((text, ""));
                 let exit = self.exit(code, how);
@@ -466,7 +471,7 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adopt, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, offline, once, policy, ports, removed, replaced,
+    adopt, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
     retries, stop, writers
 }
 

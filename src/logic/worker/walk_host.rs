@@ -73,7 +73,7 @@ impl World {
                 self.folders.remove(&id);
             }
             // It ran and has ended: that start worked.
-            Outcome::Failed { .. }
+            Outcome::Failed { .. } | Outcome::AwaitsMount { .. }
                 if matches!(action, Action::Start { .. })
                     && folder.container == Container::Ended =>
             {

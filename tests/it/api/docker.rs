@@ -177,7 +177,7 @@ fn refusals_in_dockers_words() {
         for mount in ["type=nfs", "o=addr=10.0.0.9"] {
             let mount = format!("type=volume,source=a,target=/x,volume-opt={mount}");
             let error = docker.fails(&created(&["b", "--mount", &mount, "x/y:1"]));
-            assert!(error.contains("not implemented: options of volumes"), "{error}");
+            assert!(error.contains("missing required option: \"device\""), "{error}");
         }
         let error = docker.fails(&created(&["b", "-p", "31000-60000:1-29001", "x/y:1"]));
         assert!(error.contains("29001 published ports are more than the 4096"), "{error}");

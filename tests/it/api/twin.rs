@@ -247,10 +247,12 @@ impl Engine for Twin {
         &self,
         name: &str,
         labels: &BTreeMap<String, String>,
+        options: &BTreeMap<String, String>,
     ) -> Result<Volume, ApiError> {
         let volume = Volume {
             name: name.to_owned(),
             labels: labels.clone(),
+            options: options.clone(),
             created: Wall(0),
             mountpoint: PathBuf::from("/var/lib/skep/volumes").join(name),
         };
@@ -258,9 +260,9 @@ impl Engine for Twin {
         Ok(volumes.entry(name.to_owned()).or_insert(volume).clone())
     }
 
-    fn volume_remove(&self, name: &str) -> Result<(), ApiError> {
+    fn volume_remove(&self, name: &str) -> Result<u64, ApiError> {
         self.volumes.lock().unwrap().remove(name).unwrap();
-        Ok(())
+        Ok(0)
     }
 
     fn logs(&self, _node: NodeId, query: AskedLogs) -> Result<Box<dyn LogSource>, ApiError> {

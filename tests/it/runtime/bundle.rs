@@ -179,7 +179,8 @@ fn a_volume_on_a_disk_of_its_own_is_filled_too() {
     let world = World::new();
     let mut inputs = world.shell("cat /data/file; ls /data");
     inputs.container.mounts = vec![mount("/data", false, volume("own"))];
-    let folder = world.runtime().volumes().create("own", &Labels::new()).unwrap().mountpoint;
+    let folder =
+        world.runtime().volumes().create("own", &Labels::new(), &Labels::new()).unwrap().mountpoint;
     let (tmpfs, flags) = (Some("tmpfs"), nix::mount::MsFlags::empty());
     nix::mount::mount(tmpfs, &folder, tmpfs, flags, None::<&str>).unwrap();
     let text = world.output(task(1), &inputs);

@@ -8,7 +8,10 @@ use super::{LIMIT, World, strings, task};
 fn the_end_of_a_process_is_told_whatever_has_ended_it() {
     let world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    for (script, status) in [("exit 7", 7), ("kill -9 $$", 137), ("kill -40 $$", 168)] {
+    let reopens_stdout = "su web -c 'echo hi >/dev/stdout && exit 5'";
+    for (script, status) in
+        [("exit 7", 7), ("kill -9 $$", 137), ("kill -40 $$", 168), (reopens_stdout, 5)]
+    {
         let asked = AskedExec {
             task: task(1),
             argv: strings(&["sh", "-c", script]),

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use skep::base::id::TaskId;
+use skep::base::time::Span;
 use skep::host::runtime::{
     ContainerInputs, ExitRecord, Found, FoundState, ImageView, Runtime, RuntimeConfig, RuntimeError,
 };
@@ -19,6 +20,7 @@ mod logs;
 mod probe;
 mod shim;
 mod stuck;
+mod volumes;
 
 /// Nothing here takes longer unless it hangs.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -94,7 +96,11 @@ impl World {
 
     fn inputs(&self, command: &[&str]) -> ContainerInputs {
         ContainerInputs {
-            container: ContainerSpec { command: strings(command), ..ContainerSpec::default() },
+            container: ContainerSpec {
+                command: strings(command),
+                stop_grace: Some(Span::from_millis(100)),
+                ..ContainerSpec::default()
+            },
             image: ImageView { lowerdirs: vec![self.image()], ..ImageView::default() },
             etc_hosts: "127.0.0.1\tlocalhost\n".into(),
             etc_resolv_conf: "nameserver 10.9.8.7\n".into(),

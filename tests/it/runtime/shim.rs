@@ -7,8 +7,10 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, send, socket,
 };
 use nix::unistd::Pid;
+use skep::base::time::Span;
 use skep::host::runtime::FoundState;
 
+use super::stuck::has_ended;
 use super::{World, shim_pid, task, until};
 use crate::effort::time_budget;
 
@@ -62,19 +64,68 @@ fn one_thread_and_the_same_memory_whatever_is_logged() {
 }
 
 #[test]
-fn a_lost_shim_is_told_and_its_container_cleared() {
+fn a_container_without_its_shim_is_killed_after_the_grace_period() {
     let mut world = World::new();
     let pid = world.launch(task(1), &world.shell("sleep 1000")).unwrap();
+    let killed = std::time::Instant::now();
     kill(Pid::from_raw(shim_pid(&world, task(1))), Signal::SIGKILL).unwrap();
     let exit = world.wait(task(1));
+    assert!(killed.elapsed() >= std::time::Duration::from_millis(100));
     assert_eq!((exit.code, exit.shim_lost), (255, true));
-    assert!(std::path::Path::new(&format!("/proc/{pid}")).exists(), "it runs on until cleared");
+    assert!(has_ended(pid), "a replacement may start now");
     let found = world.reopen().found().unwrap();
     assert!(matches!(found[0].state, FoundState::Exited(exit) if exit.shim_lost), "{found:?}");
     world.runtime().clean(task(1)).unwrap();
-    until("the container's end", || !std::path::Path::new(&format!("/proc/{pid}")).exists());
     let found = world.reopen().found().unwrap();
     assert!(matches!(found[0].state, FoundState::Exited(exit) if exit.shim_lost), "{found:?}");
+}
+
+/// Starts a container that saves on SIGUSR1, after more output than a pipe holds. Returns the file.
+fn launch_saver(world: &World) -> std::path::PathBuf {
+    let script = "trap 'head -c 300000 /dev/zero && echo saved >>/saved; exit' USR1; echo ready; \
+                  while echo busy >&2; do sleep 0.02; done";
+    let mut inputs = world.shell(script);
+    inputs.container.stop_signal = "SIGUSR1".to_owned();
+    inputs.container.stop_grace = Some(Span::from_secs(30));
+    world.launch(task(1), &inputs).unwrap();
+    until("the trap", || world.log(task(1)).contains("ready"));
+    world.runtime().task_folder(task(1)).join("upper/saved")
+}
+
+#[test]
+fn a_container_without_its_shim_shuts_down_on_its_stop_signal() {
+    let world = World::new();
+    let saved = launch_saver(&world);
+    kill(Pid::from_raw(shim_pid(&world, task(1))), Signal::SIGKILL).unwrap();
+    assert!(world.wait(task(1)).shim_lost);
+    assert_eq!(std::fs::read_to_string(saved).unwrap(), "saved\n");
+}
+
+#[test]
+fn a_container_that_lost_its_shim_without_a_daemon_shuts_down_too() {
+    let mut world = World::new();
+    let saved = launch_saver(&world);
+    world.runtime = None;
+    let shim = shim_pid(&world, task(1));
+    kill(Pid::from_raw(shim), Signal::SIGKILL).unwrap();
+    until("the shim's exit", || has_ended(shim.cast_unsigned()));
+    let found = world.reopen().found().unwrap();
+    assert!(matches!(found[0].state, FoundState::Running { .. }), "{found:?}");
+    assert!(world.wait(task(1)).shim_lost);
+    assert_eq!(std::fs::read_to_string(saved).unwrap(), "saved\n");
+}
+
+#[test]
+fn the_output_streams_can_be_opened_after_dropping_root() {
+    let world = World::new();
+    for (n, tty) in [(1, false), (2, true)] {
+        let mut inputs = world.shell("su web -c 'echo out >/dev/stdout && echo err >/dev/stderr'");
+        inputs.container.tty = tty;
+        let text = world.output(task(n), &inputs);
+        let mut lines: Vec<_> = text.lines().collect();
+        lines.sort_unstable();
+        assert_eq!(lines, ["err", "out"], "tty: {tty}");
+    }
 }
 
 #[test]

@@ -184,22 +184,33 @@ fn removal_does_not_wait_for_a_runc_that_stands_still() {
 }
 
 /// A process that has ended, and may have yet to be reaped.
-fn has_ended(pid: u32) -> bool {
+pub(super) fn has_ended(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.is_empty() || stat.contains(") Z ")
 }
 
 #[test]
-fn a_container_whose_shim_stands_still_can_be_killed() {
+fn a_container_whose_shim_stands_still_can_be_stopped_and_killed() {
     let world = World::new();
     let pid = world.launch(task(1), &world.shell("sleep 1000 & sleep 1000")).unwrap();
+    world
+        .launch(task(2), &world.shell("trap 'exit 3' TERM; echo ready; sleep 1000 & wait"))
+        .unwrap();
+    until("the trap", || world.log(task(2)) == "ready\n");
     freeze(&world, 1);
-    assert!(world.runtime().kill(task(1)).unwrap());
+    let second = freeze(&world, 2);
+    // Both calls wait for the same timeout.
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(world.runtime().stop(task(2)).unwrap(), "signalled directly"));
+        assert!(world.runtime().kill(task(1)).unwrap());
+    });
     until("its end", || has_ended(pid));
     let exit = world.wait(task(1));
     assert_eq!((exit.code, exit.shim_lost), (255, true));
     world.runtime().clean(task(1)).unwrap();
     assert!(world.runtime().exit_record(task(1)).unwrap().unwrap().shim_lost);
+    kill(second, Signal::SIGCONT).unwrap();
+    assert_eq!(world.wait(task(2)).code, 3);
 }
 
 #[test]

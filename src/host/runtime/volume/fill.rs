@@ -12,8 +12,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::{DATA, Volumes, is_empty, remove_tree};
+use super::{DATA, Volumes, has_options, is_empty, remove_tree};
 use crate::host::runtime::copyup::{self, Source};
 use crate::host::runtime::error::{Doing, RuntimeError};
 use crate::host::runtime::rootdir::RootDir;
@@ -31,6 +32,15 @@ impl Volumes {
         let folder = self.root.join(name);
         let data = folder.join(DATA);
         let filling = lock(&folder)?;
+        if has_options(&folder) {
+            return fill_mount(&self.mounter.point(name), root, target).map_err(|err| {
+                RuntimeError::Volume(format!(
+                    "cannot copy {target} from the image into volume {name}: {}; the mount option \
+                     volume-nocopy skips this",
+                    err.full_text()
+                ))
+            });
+        }
         if !is_empty(&data)? {
             return Ok(());
         }
@@ -58,6 +68,16 @@ impl Volumes {
         drop(filling);
         Ok(())
     }
+}
+
+/// Copies directly, because files cannot be renamed into another mount.
+fn fill_mount(point: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeError> {
+    let Some(source) = Source::open(root, Path::new(target))? else { return Ok(()) };
+    let flags = statvfs(point).doing("look at", point)?.flags();
+    if flags.contains(FsFlags::ST_RDONLY) || !is_empty(point)? {
+        return Ok(());
+    }
+    copy(&source, point)
 }
 
 /// Ends a fill that was cut short when its copy was whole.
@@ -116,8 +136,8 @@ mod tests {
         let base = std::env::temp_dir().join(format!("skep-fill-{name}-{}", std::process::id()));
         fs::create_dir_all(base.join("i/data")).unwrap();
         fs::write(base.join("i/data/file"), "from the image").unwrap();
-        let volumes = Volumes::open(base.join("the-folder-of-all-volumes")).unwrap();
-        volumes.create("vol", &Labels::new()).unwrap();
+        let volumes = Volumes::for_test(base.join("the-folder-of-all-volumes"));
+        volumes.create("vol", &Labels::new(), &Labels::new()).unwrap();
         let image = RootDir::open(&base.join("i")).unwrap();
         (base, volumes, image)
     }
@@ -140,13 +160,16 @@ mod tests {
         fs::create_dir(deep.join("x".repeat(4_090 - deep.as_os_str().len()))).unwrap();
         let err = volumes.fill("vol", &image, "/data").unwrap_err().full_text();
         assert!(err.contains("File name too long"), "{err}");
-        let data = volumes.ensure("vol", &Labels::new()).unwrap();
+        let data = volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
         assert_eq!(names(&data), Vec::<String>::new(), "half a copy is none");
         assert_eq!(names(&volumes.root), ["vol"], "and takes no room");
         fs::write(data.join("mine"), "written").unwrap();
         crate::host::tree::remove_tree(&base.join("i/data/d")).unwrap();
         volumes.fill("vol", &image, "/data").unwrap();
-        assert_eq!(names(&volumes.ensure("vol", &Labels::new()).unwrap()), ["mine"]);
+        assert_eq!(
+            names(&volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap()),
+            ["mine"]
+        );
         crate::host::tree::remove_tree(&base).unwrap();
     }
 
@@ -159,7 +182,7 @@ mod tests {
             .unwrap();
         fs::write(folder.join(FILLED).join("moved"), "as it was").unwrap();
         fs::write(folder.join(DATA).join("moved"), "changed").unwrap();
-        let data = volumes.ensure("vol", &Labels::new()).unwrap();
+        let data = volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
         assert_eq!(names(&data), ["file", "moved"]);
         assert_eq!(fs::read_to_string(data.join("moved")).unwrap(), "changed");
         assert_eq!(names(&folder), [DATA, "about"]);
@@ -170,8 +193,8 @@ mod tests {
     fn a_volume_that_is_being_filled_holds_up_no_other() {
         let (base, volumes, image) = world("other");
         let filling = lock(&volumes.root.join("vol")).unwrap();
-        volumes.ensure("vol", &Labels::new()).unwrap();
-        let data = volumes.ensure("other", &Labels::new()).unwrap();
+        volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
+        let data = volumes.ensure("other", &Labels::new(), &Labels::new()).unwrap();
         volumes.fill("other", &image, "/data").unwrap();
         assert_eq!(names(&data), ["file"]);
         drop(filling);

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_channel::{Receiver, Sender};
 
-use crate::model::volume::NodeVolume;
+use crate::model::volume::{NodeVolume, is_anonymous};
 
 /// The names of all volumes that are not anonymous.
 #[derive(Debug)]
@@ -62,10 +62,6 @@ impl Index {
     }
 }
 
-fn is_anonymous(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
 #[cfg(test)]
 mod tests {
     use smol::future::{block_on, poll_once};
@@ -81,17 +77,19 @@ mod tests {
             volumes.index().named().into_iter().map(|volume| volume.name).collect()
         };
         let notified = |volumes: &Volumes| block_on(poll_once(volumes.index().changed())).is_some();
-        let volumes = Volumes::open(root.clone()).unwrap();
-        volumes.ensure(&Volumes::anonymous_name(TaskId::new(7), "/x"), &Labels::new()).unwrap();
+        let volumes = Volumes::for_test(root.clone());
+        volumes
+            .ensure(&Volumes::anonymous_name(TaskId::new(7), "/x"), &Labels::new(), &Labels::new())
+            .unwrap();
         assert!(!notified(&volumes));
         for name in ["db", "cache"] {
-            volumes.ensure(name, &Labels::new()).unwrap();
+            volumes.ensure(name, &Labels::new(), &Labels::new()).unwrap();
         }
         assert!(notified(&volumes));
-        volumes.ensure("db", &Labels::new()).unwrap();
+        volumes.ensure("db", &Labels::new(), &Labels::new()).unwrap();
         assert!(!notified(&volumes));
 
-        let volumes = Volumes::open(root.clone()).unwrap();
+        let volumes = Volumes::for_test(root.clone());
         assert_eq!(names(&volumes), ["cache", "db"]);
         assert!(!notified(&volumes));
         volumes.remove("cache", || Ok(Vec::new())).unwrap();

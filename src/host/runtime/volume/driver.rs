@@ -1,0 +1,174 @@
+//! Turns the options of the local driver into a mount(2) call.
+
+use std::io;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::mount::MsFlags;
+
+use crate::host::runtime::error::RuntimeError;
+use crate::host::runtime::overlay::unmount;
+use crate::model::volume_options::MountOptions;
+
+/// The flags that mount(8) handles itself: the word that sets each one, and the word that clears it.
+const FLAGS: [(&str, &str, MsFlags); 11] = [
+    ("ro", "rw", MsFlags::MS_RDONLY),
+    ("nosuid", "suid", MsFlags::MS_NOSUID),
+    ("nodev", "dev", MsFlags::MS_NODEV),
+    ("noexec", "exec", MsFlags::MS_NOEXEC),
+    ("sync", "async", MsFlags::MS_SYNCHRONOUS),
+    ("dirsync", "nodirsync", MsFlags::MS_DIRSYNC),
+    ("mand", "nomand", MsFlags::MS_MANDLOCK),
+    ("noatime", "atime", MsFlags::MS_NOATIME),
+    ("nodiratime", "diratime", MsFlags::MS_NODIRATIME),
+    ("relatime", "norelatime", MsFlags::MS_RELATIME),
+    ("strictatime", "nostrictatime", MsFlags::MS_STRICTATIME),
+];
+
+/// Words that ask for what every volume gets: containers mount it privately.
+const DEFAULTS: [&str; 5] = ["defaults", "private", "rprivate", "slave", "rslave"];
+
+/// Errors of a server that may be reachable later.
+const TEMPORARY: [Errno; 11] = [
+    Errno::EAGAIN,
+    Errno::ECONNABORTED,
+    Errno::ECONNREFUSED,
+    Errno::ECONNRESET,
+    Errno::EHOSTDOWN,
+    Errno::EHOSTUNREACH,
+    Errno::EINPROGRESS,
+    Errno::EIO,
+    Errno::ENETDOWN,
+    Errno::ENETUNREACH,
+    Errno::ETIMEDOUT,
+];
+
+/// Mounts the volume `name` at `point`. May block for as long as its server does not respond.
+pub(super) fn mount(
+    name: &str,
+    options: MountOptions<'_>,
+    point: &Path,
+) -> Result<(), RuntimeError> {
+    let MountOptions { fs_type, device, .. } = options;
+    // The other options may contain a password.
+    let prefix = format!("failed to mount local volume {name} ({fs_type} {device})");
+    let (flags, data) = arguments(options, resolve)
+        .map_err(|why| RuntimeError::Unavailable(format!("{prefix}: {why}")))?;
+    let failed = |errno: Errno| {
+        let text = format!("{prefix}: {}{}", errno.desc(), advice(errno));
+        if TEMPORARY.contains(&errno) {
+            RuntimeError::Unavailable(text)
+        } else {
+            RuntimeError::Volume(text)
+        }
+    };
+    nix::mount::mount(Some(device), point, Some(fs_type), flags, Some(data.as_str()))
+        .map_err(failed)?;
+    if options.is_bind()
+        && let Err(errno) = finish_bind(point, flags)
+    {
+        unmount(point)?;
+        return Err(failed(errno));
+    }
+    Ok(())
+}
+
+fn finish_bind(point: &Path, flags: MsFlags) -> nix::Result<()> {
+    let change = |flags| nix::mount::mount(None::<&str>, point, None::<&str>, flags, None::<&str>);
+    // Otherwise unmounting the volume would also unmount the host's mounts below its device.
+    change(MsFlags::MS_SLAVE | MsFlags::MS_REC)?;
+    // The kernel ignores the other flags when it creates a bind mount.
+    let flags = flags - MsFlags::MS_REC;
+    if flags == MsFlags::MS_BIND { Ok(()) } else { change(flags | MsFlags::MS_REMOUNT) }
+}
+
+const fn advice(errno: Errno) -> &'static str {
+    match errno {
+        Errno::ENODEV => "; the kernel lacks this file system type",
+        Errno::ENOENT => "; the device must exist",
+        Errno::EACCES | Errno::EPERM => "; check the credentials and the server's access rules",
+        Errno::EINVAL => "; check the option o, and see dmesg for the kernel's reason",
+        _ => "",
+    }
+}
+
+/// The flags and the data of mount(2). The kernel needs a server's address, not its name.
+fn arguments(
+    options: MountOptions<'_>,
+    resolve: impl Fn(&str) -> io::Result<IpAddr>,
+) -> Result<(MsFlags, String), String> {
+    let address = |host: &str| {
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        // A link-local address has a zone, which the kernel parses.
+        if host.split('%').next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok()) {
+            return Ok(format!("addr={host}"));
+        }
+        let ip = resolve(host).map_err(|err| format!("cannot resolve {host}: {err}"));
+        ip.map(|ip| format!("addr={ip}"))
+    };
+    let (mut flags, mut data, mut needs_address) =
+        (MsFlags::empty(), Vec::new(), options.is_remote());
+    for word in options.words() {
+        let host = word.strip_prefix("addr=").or_else(|| word.strip_prefix("ip="));
+        if let Some((set, _, flag)) = FLAGS.iter().find(|it| it.0 == word || it.1 == word) {
+            flags.set(*flag, *set == word);
+        } else if word == "bind" {
+            flags |= MsFlags::MS_BIND;
+        } else if word == "rbind" {
+            flags |= MsFlags::MS_BIND | MsFlags::MS_REC;
+        } else if let Some(host) = host.filter(|_| options.is_remote()) {
+            data.push(address(host)?);
+            needs_address = false;
+        } else if !DEFAULTS.contains(&word) {
+            // An empty word stays: two commas are a comma in a CIFS password.
+            data.push(word.to_owned());
+        }
+    }
+    if let Some(host) = options.device_host().filter(|_| needs_address) {
+        data.insert(0, address(host)?);
+    }
+    Ok((flags, data.join(",")))
+}
+
+/// Prefers IPv4, as Docker does.
+fn resolve(host: &str) -> io::Result<IpAddr> {
+    let addresses = (host, 0).to_socket_addrs()?.map(|it| it.ip());
+    addresses.min_by_key(IpAddr::is_ipv6).ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::volume_options::from_text;
+
+    fn arguments_of(text: &str) -> Result<(MsFlags, String), String> {
+        let resolve = |host: &str| match host {
+            "nas" => Ok(IpAddr::from([192, 0, 2, 7])),
+            _ => Err(io::Error::other("no such host")),
+        };
+        arguments(MountOptions::parse(&from_text(text)).unwrap().unwrap(), resolve)
+    }
+
+    #[test]
+    fn flags_are_split_from_the_data_and_servers_are_resolved() {
+        let none = MsFlags::empty();
+        for (text, flags, data) in [
+            ("type=none device=/srv o=bind,ro", MsFlags::MS_BIND | MsFlags::MS_RDONLY, ""),
+            (
+                "type=tmpfs device=tmpfs o=ro,size=1m,rw,defaults,noexec",
+                MsFlags::MS_NOEXEC,
+                "size=1m",
+            ),
+            ("type=nfs device=:/x o=addr=nas,nfsvers=4", none, "addr=192.0.2.7,nfsvers=4"),
+            ("type=nfs device=other:/x o=addr=fe80::1%eth0", none, "addr=fe80::1%eth0"),
+            ("type=nfs4 device=[fd00::1]:/x o=soft", none, "addr=fd00::1,soft"),
+            ("type=cifs device=//nas/x o=password=a,,b", none, "addr=192.0.2.7,password=a,,b"),
+            ("type=cifs device=//other/x o=ip=nas", none, "addr=192.0.2.7"),
+        ] {
+            assert_eq!(arguments_of(text), Ok((flags, data.to_owned())), "{text}");
+        }
+        let failed = arguments_of("type=cifs device=//typo/x o=password=hunter2");
+        assert_eq!(failed, Err("cannot resolve typo: no such host".to_owned()));
+    }
+}

@@ -1,0 +1,108 @@
+//! Mounts volumes with driver options at `EXEC_ROOT/volumes/NAME` while tasks use them.
+//!
+//! All tasks of a node share one mount of a volume. There is no reference count to lose in a crash:
+//! a task uses the volumes in its list for as long as it has a directory in the exec root.
+//!
+//! **Invariant:** nothing here removes more than an empty mount point.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::{driver, read_list};
+use crate::host::mount_table;
+use crate::host::runtime::error::{Doing, RuntimeError, unless_absent};
+use crate::host::runtime::fs_timeout;
+use crate::host::runtime::mounts::require_mounted;
+use crate::host::runtime::overlay::{make_dir, unmount};
+use crate::model::service::Labels;
+use crate::model::volume_options::MountOptions;
+
+/// The volume mounts of one daemon.
+#[derive(Clone, Debug)]
+pub(in crate::host::runtime) struct Mounter {
+    pub(in crate::host::runtime) data_root: PathBuf,
+    pub(in crate::host::runtime) exec_root: PathBuf,
+}
+
+impl Mounter {
+    pub(super) fn point(&self, name: &str) -> PathBuf {
+        self.exec_root.join("volumes").join(name)
+    }
+
+    /// Mounts the volume unless it is mounted, and checks that its file system responds.
+    pub(super) fn mount(&self, name: &str, options: Labels) -> Result<PathBuf, RuntimeError> {
+        self.with_timeout(name, move |mounter, name| {
+            let mounted = mounter.mount_now(name, &options);
+            // The task may have been removed while the mount hung.
+            mounter.unmount_now(name)?;
+            mounted
+        })
+    }
+
+    /// Unmounts the volume if it is mounted and no task uses it.
+    pub(super) fn unmount_if_unused(&self, name: &str) -> Result<(), RuntimeError> {
+        // Reads the parent, because looking up the mount point itself may hang.
+        let mut points =
+            fs::read_dir(self.exec_root.join("volumes")).into_iter().flatten().flatten();
+        if !points.any(|point| point.file_name() == name) {
+            return Ok(());
+        }
+        self.with_timeout(name, Self::unmount_now)
+    }
+
+    /// Also keeps a mount and an unmount of one volume from running at once.
+    fn with_timeout<T: Send + 'static>(
+        &self,
+        name: &str,
+        call: impl FnOnce(&Self, &str) -> Result<T, RuntimeError> + Send + 'static,
+    ) -> Result<T, RuntimeError> {
+        let (mounter, owned) = (self.clone(), name.to_owned());
+        let what = format!("the file system of volume {name}");
+        fs_timeout::run(&self.point(name), &what, move || call(&mounter, &owned))
+    }
+
+    fn mount_now(&self, name: &str, options: &Labels) -> Result<PathBuf, RuntimeError> {
+        let parent = self.exec_root.join("volumes");
+        make_dir(&parent, 0o700)?;
+        let point = parent.canonicalize().doing("resolve", &parent)?.join(name);
+        if !mount_table::mounted().doing("look up the mount", &point)?.contains(&point) {
+            let options = MountOptions::parse(options).map_err(RuntimeError::Volume)?;
+            let options = options
+                .ok_or_else(|| RuntimeError::Volume(format!("volume {name} has no device")))?;
+            if options.is_bind() {
+                require_mounted(Path::new(options.device))?;
+            }
+            make_dir(&point, 0o700)?;
+            if let Err(err) = driver::mount(name, options, &point) {
+                fs::remove_dir(&point).doing("remove", &point)?;
+                return Err(err);
+            }
+        }
+        fs_timeout::probe(&point).map_err(|errno| {
+            RuntimeError::Unavailable(format!("cannot access volume {name}: {}", errno.desc()))
+        })?;
+        Ok(point)
+    }
+
+    fn unmount_now(&self, name: &str) -> Result<(), RuntimeError> {
+        if self.is_used(name)? {
+            return Ok(());
+        }
+        let point = self.point(name);
+        unmount(&point)?;
+        unless_absent(fs::remove_dir(&point)).doing("remove", &point)
+    }
+
+    fn is_used(&self, name: &str) -> Result<bool, RuntimeError> {
+        let tasks = self.exec_root.join("tasks");
+        for task in fs::read_dir(&tasks).doing("list", &tasks)? {
+            let task = task.doing("list", &tasks)?.file_name();
+            let list = read_list(&self.data_root.join("tasks").join(task).join("volumes"));
+            // An unreadable list may contain the volume.
+            if list.ok().is_none_or(|names| names.iter().any(|it| it == name)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

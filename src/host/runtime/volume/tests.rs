@@ -1,0 +1,128 @@
+//! Tests of the volume store.
+
+use super::*;
+
+impl Volumes {
+    /// A store in `root` that mounts nothing.
+    pub(in crate::host::runtime) fn for_test(root: PathBuf) -> Self {
+        let mounter = Mounter { data_root: root.join("-data"), exec_root: root.join("-exec") };
+        Self::open(root, mounter).unwrap()
+    }
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the golden bytes are a file")]
+fn its_file_is_frozen_and_damage_loses_no_volume() {
+    let root = std::env::temp_dir().join(format!("skep-volume-file-{}", std::process::id()));
+    let volumes = Volumes::for_test(root.clone());
+    let about = About { labels: Labels::from([("k".into(), "v".into())]), created_us: 300 };
+    let bytes = crate::model::wire::encode(Kind::VOLUME, ABOUT_VERSION, &about, 1 << 10).unwrap();
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    expect_test::expect_file!["../../../../tests/data/wire/volume-1.hex"]
+        .assert_eq(&format!("{hex}\n"));
+    let made = volumes.create("data", &about.labels, &Labels::new()).unwrap();
+    let path = root.join("data").join(ABOUT);
+    let good = std::fs::read(&path).unwrap();
+    for bad in [&good[..good.len() - 1], b"", b"{}"] {
+        std::fs::write(&path, bad).unwrap();
+        assert!(ledger::read::<About>(&path, Kind::VOLUME, ABOUT_VERSION).is_err());
+        let found = volumes.list().unwrap();
+        assert_eq!((found.len(), &found[0].name[..]), (1, "data"));
+        assert!(found[0].labels.is_empty());
+    }
+    std::fs::write(&path, good).unwrap();
+    assert_eq!(volumes.list().unwrap(), [made]);
+    std::fs::remove_dir_all(root).unwrap();
+}
+
+#[test]
+fn leftovers_are_cleared() {
+    let root = std::env::temp_dir().join(format!("skep-volume-left-{}", std::process::id()));
+    for name in [".data", ".-7", "kept"] {
+        std::fs::create_dir_all(root.join(name).join(DATA).join("much")).unwrap();
+    }
+    let volumes = Volumes::for_test(root.clone());
+    volumes.create("data", &Labels::new(), &Labels::new()).unwrap();
+    let names = || {
+        let entries = std::fs::read_dir(&root).unwrap();
+        let mut names: Vec<_> = entries.map(|e| e.unwrap().file_name()).collect();
+        names.sort();
+        names
+    };
+    let until = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    while names() != ["data", "kept"] {
+        assert!(std::time::Instant::now() < until, "{:?}", names());
+        std::thread::yield_now();
+    }
+    std::fs::remove_dir_all(root).unwrap();
+}
+
+/// Runs itself once more with so few descriptors that none can be held for each level.
+#[test]
+fn a_deep_volume_is_removed_with_few_descriptors() {
+    const AGAIN: &str = "SKEP_TEST_FEW_DESCRIPTORS";
+    if std::env::var_os(AGAIN).is_none() {
+        let name = "host::runtime::volume::tests::a_deep_volume_is_removed_with_few_descriptors";
+        let again = std::process::Command::new("sh")
+            .args(["-c", "ulimit -n 64 && exec \"$0\" --exact \"$1\""])
+            .arg(std::env::current_exe().unwrap())
+            .arg(name)
+            .env(AGAIN, "1")
+            .output()
+            .unwrap();
+        let said = String::from_utf8_lossy(&again.stdout);
+        assert!(again.status.success() && said.contains("1 passed"), "{said}");
+        return;
+    }
+    let root = std::env::temp_dir().join(format!("skep-volume-deep-{}", std::process::id()));
+    let volumes = Volumes::for_test(root.clone());
+    let data = volumes.ensure("deep", &Labels::new(), &Labels::new()).unwrap();
+    std::fs::create_dir_all(data.join("d/".repeat(1_500))).unwrap();
+    volumes.remove("deep", || Ok(Vec::new())).unwrap();
+    assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
+    std::fs::remove_dir(root).unwrap();
+}
+
+#[test]
+fn making_listing_and_removing() {
+    let root = std::env::temp_dir().join(format!("skep-volumes-{}", std::process::id()));
+    let volumes = Volumes::for_test(root.clone());
+    let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
+    let made = volumes.create("data", &labels, &Labels::new()).unwrap();
+    assert_eq!(made.labels, labels);
+    assert_eq!(volumes.create("data", &Labels::new(), &Labels::new()).unwrap(), made);
+    let task = TaskId::new(7);
+    volumes.ensure(&Volumes::anonymous_name(task, "/x"), &Labels::new(), &Labels::new()).unwrap();
+    assert_eq!(volumes.list().unwrap().len(), 2);
+    volumes.remove_of(TaskId::new(8)).unwrap();
+    volumes.remove_of(task).unwrap();
+    assert_eq!(volumes.list().unwrap(), vec![made]);
+    let users = || Ok(vec![(task, vec!["data".to_owned()])]);
+    let err = volumes.remove("data", users).unwrap_err().to_string();
+    assert_eq!(err, format!("remove data: volume is in use - [{task}]"));
+    let unlisted = Volumes::anonymous_name(task, "/of/image");
+    volumes.ensure(&unlisted, &Labels::new(), &Labels::new()).unwrap();
+    let err = volumes.remove(&unlisted, users).unwrap_err().to_string();
+    assert_eq!(err, format!("remove {unlisted}: volume is in use - [{task}]"));
+    volumes.remove(&unlisted, || Ok(vec![(TaskId::new(8), Vec::new())])).unwrap();
+    volumes.remove("data", || Ok(Vec::new())).unwrap();
+    let err = volumes.remove("data", || Ok(Vec::new())).unwrap_err().to_string();
+    assert_eq!(err, "get data: no such volume");
+    for bad in ["x", "", "../x", "a/b", ".hidden", "a b"] {
+        assert!(volumes.create(bad, &labels, &Labels::new()).is_err(), "{bad}");
+    }
+    std::fs::remove_dir_all(root).unwrap();
+}
+
+#[test]
+fn removal_reports_the_size_of_the_files() {
+    let root = std::env::temp_dir().join(format!("skep-volume-size-{}", std::process::id()));
+    let volumes = Volumes::for_test(root.clone());
+    let data = volumes.ensure("data", &Labels::new(), &Labels::new()).unwrap();
+    std::fs::create_dir(data.join("sub")).unwrap();
+    std::fs::write(data.join("sub/file"), [0; 1_000]).unwrap();
+    std::fs::hard_link(data.join("sub/file"), data.join("same")).unwrap();
+    std::os::unix::fs::symlink("sub", data.join("link")).unwrap();
+    assert_eq!(volumes.remove("data", || Ok(Vec::new())).unwrap(), 1_003);
+    std::fs::remove_dir_all(root).unwrap();
+}
