@@ -72,6 +72,7 @@ stage_vm() {
   cross/build.sh x86_64 aarch64
   tests/vm.sh --rounds "${ROUNDS:-20}"
   tests/vm.sh --arch arm64 --rounds 2
+  tests/vm.sh --storage
 }
 
 # Every benchmark, against its peer.

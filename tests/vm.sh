@@ -4,7 +4,9 @@
 # round, and after each boot the service must run and every acknowledged change must be there; at the end an
 # upgrade, and nothing is left of it all.
 #
-#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep]
+#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep] [--storage]
+#
+# With --storage it tests NFS and CIFS volumes instead (tests/vm/storage.sh).
 #
 # Takes about 2 GB below target/vm. The processor is emulated; where KVM works, VM_ACCEL=kvm VM_CPU=host makes the
 # boots quicker. The binary is $SKEP_BIN, or that of
@@ -17,13 +19,14 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/machine.sh
 
-arch=amd64 rounds=10 seed=$RANDOM keep=
+arch=amd64 rounds=10 seed=$RANDOM keep= variant= servers=
 while [ $# -gt 0 ]; do
   case $1 in
   --arch) arch=$2; shift 2 ;;
   --rounds) rounds=$2; shift 2 ;;
   --seed) seed=$2; shift 2 ;;
   --keep) keep=1; shift ;;
+  --storage) variant=-storage servers=,nfs-kernel-server,samba; shift ;;
   *) die "unknown argument: $1" ;;
   esac
 done
@@ -44,7 +47,7 @@ bin=${SKEP_BIN:-$(ls dist/skep-*-"$processor" 2>/dev/null | head -n 1 || :)}
 [ -x "$bin" ] || die "no binary: cross/build.sh $processor, or set SKEP_BIN"
 
 cache=$top/target/vm boot_seconds_max=${VM_BOOT_SECONDS:-600} disk_mib=1024
-work=$cache/run-$$ system=$cache/system-$arch.tar
+work=$cache/run-$$ system=$cache/system-$arch$variant.tar
 mkdir -p "$work"
 qemu= foreign= mounted=
 cleanup() {
@@ -61,7 +64,7 @@ system() {
   say "making the system (a few minutes, once)"
   [ "$arch" = "$(dpkg --print-architecture)" ] || run_foreign
   mmdebstrap --quiet --variant=minbase --architectures="$arch" --skip=check/qemu \
-    --include=systemd,systemd-sysv,dbus,udev,runc,nftables,iproute2,curl,kmod \
+    --include=systemd,systemd-sysv,dbus,udev,runc,nftables,iproute2,curl,kmod"$servers" \
     "$(. /etc/os-release && echo "${VERSION_CODENAME:-bookworm}")" "$system.new.tar"
   mv "$system.new.tar" "$system"
 }
@@ -98,6 +101,8 @@ disk() {
   cp -a "$machine"/root/lib/modules "$root/lib/"
   install -m 755 "$bin" "$root/usr/local/bin/skep"
   install -m 755 tests/vm/guest.sh "$root/usr/local/bin/vmtest"
+  install -m 755 tests/vm/storage.sh "$root/usr/local/bin/vmtest-storage"
+  install -m 755 "$machine/root/bin/busybox" "$root/usr/local/bin/busybox"
   printf '%s\n' '/dev/vda / ext4 rw,noatime 0 1' >"$root/etc/fstab"
   echo vm >"$root/etc/hostname"
   head -c 16 /dev/urandom | od -An -tx1 | tr -d ' \n' >"$root/etc/machine-id"
@@ -119,6 +124,7 @@ UNIT
     systemd-udevd-control.socket systemd-udevd-kernel.socket systemd-hwdb-update.service \
     systemd-random-seed.service systemd-update-utmp.service systemd-binfmt.service \
     systemd-tmpfiles-clean.timer modprobe@configfs.service modprobe@drm.service \
+    smbd.service nmbd.service samba-ad-dc.service nfs-server.service rpcbind.service rpcbind.socket \
     modprobe@efi_pstore.service modprobe@fuse.service; do
     ln -sf /dev/null "$root/etc/systemd/system/$unit"
   done
@@ -211,6 +217,11 @@ system
 initramfs
 disk
 RANDOM=$seed boots=0
+if [ -n "$variant" ]; then
+  lives storage
+  echo "vm: passed: $arch, NFS and CIFS volumes ($((SECONDS / 60)) min $((SECONDS % 60)) s)"
+  exit
+fi
 say "vm: seed $seed, $rounds power cuts, binary $bin ($(stat -c %s "$bin") bytes)"
 : >"$work/expect.raw"
 lives poor cgroup_disable=memory

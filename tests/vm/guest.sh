@@ -131,6 +131,7 @@ churn() {
 case $phase in
 poor) poor ;;
 first) first ;;
+storage) vmtest-storage || fail "NFS and CIFS volumes" ;;
 again) again; churn ;;
 last) again; gone ;;
 esac
