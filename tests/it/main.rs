@@ -10,6 +10,7 @@
 )]
 
 mod api;
+mod attached_update;
 mod autolock;
 mod busybox;
 mod cli;
