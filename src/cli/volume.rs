@@ -121,7 +121,11 @@ fn release(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     let claimed = Filters::default().with("claimed", "true").on("/skep/volumes")?;
     let found: ClusterVolumeList = ctx.client.get(&claimed)?;
     let copies = found.volumes.iter().filter(|volume| volume.name == *name);
-    let nodes: Vec<_> = copies.map(|copy| copy.node_name.as_str()).collect();
+    // If some claims are on unavailable nodes, the manager releases only those.
+    let (unavailable, others): (Vec<_>, Vec<_>) =
+        copies.partition(|copy| matches!(copy.node_state.as_str(), "down" | "drained" | "removed"));
+    let copies = if unavailable.is_empty() { others } else { unavailable };
+    let nodes: Vec<_> = copies.iter().map(|copy| copy.node_name.as_str()).collect();
     if nodes.is_empty() {
         return Err(plain(format!(
             "no service has claimed a volume {name:?}: 'skep volume ls --cluster' lists the claims"
@@ -129,7 +133,7 @@ fn release(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     }
     let warning = format!(
         "WARNING! The data of volume {name:?} stays behind on {}. Its services may then start on \
-         another node, with an empty volume.",
+         another node, with an empty volume or an older copy.",
         nodes.join(", ")
     );
     if args.force {

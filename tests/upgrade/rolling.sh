@@ -277,6 +277,8 @@ mixed_joins() {
   replace_binary 2 "$NEW"
   replace_binary 3 "$NEW"
   swarm_init manager worker
+  on 3 volume create spare >/dev/null
+  assert_refused "runs an older release" on 3 volume prune --all --force
   swarm_reset
 
   on 2 init --advertise-addr 10.9.1.2 >/dev/null

@@ -4,7 +4,7 @@ use crate::api::call::Call;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
-use crate::daemon::handle::{Command, View};
+use crate::daemon::handle::{Command, CommandError, Failure, View};
 use crate::daemon::shown::volume_usage::{self, VolumeCopy};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::node::{Availability, NodeState};
@@ -38,8 +38,12 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
 
 /// `POST /skep/volumes/{name}/release`.
 pub(super) fn release(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError> {
-    engine.command(Command::ReleaseVolume(name.to_owned()))?;
-    Ok(Reply::empty(204))
+    match engine.command(Command::ReleaseVolume(name.to_owned())) {
+        Ok(_) => Ok(Reply::empty(204)),
+        // The usual conversion would add Docker's gRPC code `AlreadyExists`.
+        Err(Failure::Refused(CommandError::Conflict(in_use))) => Err(ApiError::new(409, in_use)),
+        Err(failure) => Err(failure.into()),
+    }
 }
 
 fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {

@@ -60,7 +60,7 @@ fn a_task_waits_for_its_drained_node_until_the_volume_is_released() {
     let cluster = database_on_a_worker();
     let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
     let in_use = manager.fails(&["volume", "release", "--force", "data"]);
-    assert!(in_use.err.contains("in use"), "{in_use:?}");
+    assert!(in_use.err.contains("daemon: volume \"data\" is in use"), "{in_use:?}");
 
     let drain = run(manager, &format!("node update --availability drain {}", cluster.id(1)));
     assert!(drain.err.contains("service db will wait"), "{drain:?}");
