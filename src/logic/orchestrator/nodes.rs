@@ -267,8 +267,10 @@ fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: 
     }
     let fresh = lost().any(|it| !it.outdated);
     let served = held.iter().any(|it| it.at != At::Lost && !(it.outdated && fresh));
-    // What became of a replacement that was made is the restart policy's business.
-    if global || served || lost().all(|it| memory.replaced.contains(&it.id)) {
+    // What became of a replacement that was made is the restart policy's business. That of a pinned
+    // task has never run.
+    let replaced = pinned.is_none() && lost().all(|it| memory.replaced.contains(&it.id));
+    if global || served || replaced {
         return;
     }
     // The last one that runs there stays, in case it comes back soon.
