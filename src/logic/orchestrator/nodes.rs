@@ -87,6 +87,8 @@ pub(super) fn leave(draft: &mut Draft<'_>) {
         }
     }
     for (key, ids) in &slots.held {
+        // One successor, also if both the old and the new task of an update leave.
+        let mut successor_delay = None;
         for id in ids {
             let Some(task) = draft.task(*id) else { continue };
             match verdict(draft, task) {
@@ -94,7 +96,7 @@ pub(super) fn leave(draft: &mut Draft<'_>) {
                 Verdict::Gone => draft.orphan(*id),
                 Verdict::Drained => {
                     draft.want(*id, TaskState::Shutdown);
-                    succeed(draft, *key, ids, Span::ZERO);
+                    successor_delay = Some(Span::ZERO);
                 }
                 Verdict::Unfit => {
                     let delay = draft.service().spec.task.restart.delay;
@@ -104,9 +106,12 @@ pub(super) fn leave(draft: &mut Draft<'_>) {
                         ERR_UNFIT.clone_into(&mut task.status.err);
                     }
                     draft.want(*id, TaskState::Shutdown);
-                    succeed(draft, *key, ids, delay);
+                    successor_delay = Some(delay);
                 }
             }
+        }
+        if let Some(delay) = successor_delay {
+            succeed(draft, *key, ids, delay);
         }
     }
 }

@@ -52,6 +52,8 @@ pub(super) fn may_move(service: &Service) -> bool {
 pub(super) fn replace_ended(draft: &mut Draft<'_>, memory: &mut Memory, wake: &mut Wake) {
     let slots = draft.slots();
     for (key, ids) in &slots.held {
+        // The old and the new task of an update may end together.
+        let mut replaced = false;
         for id in ids {
             let ended = |task: &&Task| task.is_wanted() && task.status.state.is_terminal();
             let Some(task) = draft.task(*id).filter(ended) else { continue };
@@ -70,9 +72,7 @@ pub(super) fn replace_ended(draft: &mut Draft<'_>, memory: &mut Memory, wake: &m
             draft.want(*id, TaskState::Shutdown);
             let other = |other: &Task| other.is_active() && !draft.is_lost(other);
             let other = ids.iter().any(|id| draft.task(*id).is_some_and(other));
-            if !other {
-                succeed(draft, *key, &task, ids);
-            }
+            replaced = replaced || (!other && succeed(draft, *key, &task, ids));
         }
     }
 }
@@ -101,17 +101,15 @@ pub(super) fn retry(draft: &mut Draft<'_>) {
     }
 }
 
-/// Makes the successor of an ended task, if the policy lets it have one.
-fn succeed(draft: &mut Draft<'_>, key: SlotKey, task: &Task, ids: &[TaskId]) {
+/// Makes the successor of an ended task. False if the policy does not let it have one.
+fn succeed(draft: &mut Draft<'_>, key: SlotKey, task: &Task, ids: &[TaskId]) -> bool {
     // Its node was removed: that is no fault of the task.
-    if task.status.state == TaskState::Orphaned {
-        if may_move(draft.service()) {
-            draft.create(key, TaskState::Ready, Span::ZERO);
-        }
-    } else if wanted(draft, task, ids) {
-        let delay = delay(draft, task, ids);
-        draft.create(key, TaskState::Ready, delay);
-    }
+    let delay = if task.status.state == TaskState::Orphaned {
+        may_move(draft.service()).then_some(Span::ZERO)
+    } else {
+        wanted(draft, task, ids).then(|| delay(draft, task, ids))
+    };
+    delay.map(|delay| draft.create(key, TaskState::Ready, delay)).is_some()
 }
 
 /// Whether the policy lets the task have a successor.

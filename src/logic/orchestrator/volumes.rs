@@ -251,8 +251,9 @@ fn follow_tasks(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], name: &str)
         put_claim(draft, name, first);
     }
     let Some(claim) = own_claim(draft, name, first) else { return };
-    for task in writers.iter().filter(|task| task.node != Some(claim.node)) {
-        draft.want(task.id, TaskState::Shutdown);
+    let away: Vec<_> = writers.iter().filter(|task| task.node != Some(claim.node)).collect();
+    if !away.is_empty() {
+        away.iter().for_each(|task| draft.want(task.id, TaskState::Shutdown));
         nodes::succeed(draft, key, ids, Span::ZERO);
     }
 }
