@@ -34,6 +34,19 @@ pub trait Engine: Send + Sync {
     /// As [`command`](Self::command).
     fn view(&self) -> Result<Arc<View>, Failure>;
 
+    /// As [`view`](Self::view), but `None` without a quorum. Does not wait for an election if the
+    /// quorum has been lost for a while.
+    ///
+    /// # Errors
+    /// As [`view`](Self::view).
+    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, Failure>;
+
+    /// This node's tasks with their current status. Needs no manager.
+    ///
+    /// # Errors
+    /// When this node is in no swarm, or is locked.
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, Failure>;
+
     /// Whether this node is in a swarm.
     fn swarm(&self) -> SwarmState;
 
@@ -201,6 +214,20 @@ impl Engine for Handle {
 
     fn view(&self) -> Result<Arc<View>, Failure> {
         Self::view(self)
+    }
+
+    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, Failure> {
+        if self.lacks_quorum() {
+            return Ok(None);
+        }
+        match Self::view(self) {
+            Err(Failure::NoQuorum(_)) => Ok(None),
+            view => view.map(Some),
+        }
+    }
+
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
+        Self::local_tasks(self)
     }
 
     fn swarm(&self) -> SwarmState {

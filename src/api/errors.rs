@@ -52,6 +52,7 @@ impl From<Failure> for ApiError {
         let status = match &failure {
             Failure::Refused(error) => return refused(error),
             Failure::NoSwarm
+            | Failure::NoQuorum(_)
             | Failure::AlreadySwarm
             | Failure::Joining
             | Failure::NotInSwarm

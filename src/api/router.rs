@@ -57,6 +57,8 @@ pub enum Route<'a> {
     ServiceLogs(&'a str),
     /// `GET /tasks`
     Tasks,
+    /// `GET /skep/tasks`, which Docker does not have
+    LocalTasks,
     /// `GET /tasks/{id}`
     Task(&'a str),
     /// `/tasks/{id}/logs`
@@ -171,6 +173,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("nodes", "") => Route::Nodes,
         ("services", "") => Route::Services,
         ("tasks", "") => Route::Tasks,
+        ("skep", "tasks") => Route::LocalTasks,
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,
         ("skep", "volumes") => Route::ClusterVolumes,

@@ -16,7 +16,7 @@ use crate::cli::age;
 use crate::model::engine::node::{Node, NodeSpec, NodeWarnings};
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::engine::system::{Info, SwarmInfo};
-use crate::model::engine::task::Task;
+use crate::model::engine::task::{LocalTasks, Task};
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}} {{if .Self}}*{{else}} {{end}}\t{{.Hostname}}\t{{.Status}}\t{{.Availability}}\t{{.ManagerStatus}}\t{{.EngineVersion}}",
@@ -272,7 +272,24 @@ fn plugins(out: &mut String, node: &Node) -> fmt::Result {
     Ok(())
 }
 
+/// `node ps --local`.
+fn local_ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
+    if !args.nodes.is_empty() || !args.filter.is_empty() {
+        return Err(plain("--local cannot be combined with node names or --filter"));
+    }
+    let client = ctx.client.clone();
+    let local: LocalTasks = client.get(tasks::LOCAL_PATH)?;
+    let mut names = Names::new(&client, !args.no_resolve);
+    names.add_local(&local);
+    let plain = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
+    let rows = tasks::rows(local.tasks, &mut names, !args.no_trunc, !args.no_trunc, plain);
+    ctx.print(&tasks::LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+}
+
 fn ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
+    if args.local {
+        return local_ps(args, ctx);
+    }
     let own = ["self".to_owned()];
     let wanted = if args.nodes.is_empty() { &own[..] } else { &args.nodes };
     let mut errors = Vec::new();

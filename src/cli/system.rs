@@ -11,7 +11,9 @@ use super::context::{Context, Rendered};
 use super::error::CliError;
 use super::template::Template;
 use crate::base::duration::{format_duration, human_duration};
+use crate::base::time::Span;
 use crate::base::units::bytes_size;
+use crate::model::dispatcher::Dispatcher;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::{Info, SwarmInfo, SystemVersion};
 
@@ -239,14 +241,21 @@ fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result 
     writeln!(out, "   Heartbeat Tick: {}", spec.raft.heartbeat_tick)?;
     writeln!(out, "   Election Tick: {}\n  Dispatcher:", spec.raft.election_tick)?;
     let beat = spec.dispatcher.heartbeat_period;
+    let period = Span::from_nanos(beat.unsigned_abs());
+    let [unrouted, replaced] =
+        [Dispatcher::default(), Dispatcher { heartbeat: period }].map(|it| {
+            format_duration(i64::try_from(it.replace_after().as_nanos()).unwrap_or(i64::MAX))
+        });
     let seconds = |nanos: i64| nanos.unsigned_abs() / 1_000_000_000;
     let beat =
         if beat < 1_000_000_000 { format_duration(beat) } else { human_duration(seconds(beat)) };
     let expiry = human_duration(seconds(spec.ca_config.node_cert_expiry));
-    writeln!(
-        out,
-        "   Heartbeat Period: {beat}\n  CA Configuration:\n   Expiry Duration: {expiry}"
-    )?;
+    writeln!(out, "   Heartbeat Period: {beat}")?;
+    // Docker's daemon reports no feature level, and has other timeouts.
+    if cluster.feature_level > 0 {
+        writeln!(out, "   Stop Routing After: {unrouted}\n   Replace Tasks After: {replaced}")?;
+    }
+    writeln!(out, "  CA Configuration:\n   Expiry Duration: {expiry}")?;
     writeln!(out, "   Force Rotate: {}", spec.ca_config.force_rotate)?;
     writeln!(out, "  Autolock Managers: {}", spec.encryption_config.auto_lock_managers)?;
     writeln!(out, "  Root Rotation In Progress: {}", cluster.root_rotation_in_progress)

@@ -9,7 +9,10 @@ use super::table::natural;
 use super::{age, cause};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
-use crate::model::engine::task::Task;
+use crate::model::engine::task::{LocalTasks, Task};
+
+/// The route that lists the tasks of the daemon's own node.
+pub const LOCAL_PATH: &str = "/skep/tasks";
 
 /// Letters of an error that a table shows.
 const ERROR_CHARS_MAX: usize = 30;
@@ -47,6 +50,13 @@ impl<'a> Names<'a> {
     #[must_use]
     pub fn new(client: &'a Client, resolve: bool) -> Self {
         Self { client, resolve, services: BTreeMap::new(), nodes: BTreeMap::new() }
+    }
+
+    /// Takes the names from a list of local tasks, so that no manager is asked for them.
+    pub fn add_local(&mut self, local: &LocalTasks) {
+        self.services.extend(local.services.clone());
+        let nodes = local.tasks.iter().map(|task| (task.node_id.clone(), local.hostname.clone()));
+        self.nodes.extend(nodes);
     }
 
     /// A service's name; its id where the daemon does not know it any more.

@@ -31,7 +31,7 @@ const WAITING_MAX: usize = 1_024;
 const AGAIN: Span = Span::from_millis(200);
 
 /// A command is tried again for this long while nobody leads: longer than an election takes.
-const LEADERLESS: Span = Span::from_secs(6);
+pub(super) const LEADERLESS: Span = Span::from_secs(6);
 
 /// The last try is not later than this after the first.
 const TRIES: Span = Span::from_secs(COMMAND_SECS_MAX - 2);
@@ -182,7 +182,13 @@ impl Brain {
                     Ok(Reply::View(view)) => Ok(Reply::View(self.with_states(view))),
                     result => result,
                 };
-                reply(&answer, result.map_err(Failure::Refused));
+                let failure = |error| match error {
+                    CommandError::NotLeader { leader: None } => {
+                        Failure::NoQuorum(format!("{error} {}", self.quorum_advice()))
+                    }
+                    error => Failure::Refused(error),
+                };
+                reply(&answer, result.map_err(failure));
             }
             Waiter::Manager { answer } => self.respond_to_manager(&answer, result),
             Waiter::Join(joining) => self.joined(*joining, result),

@@ -247,6 +247,7 @@ impl Brain {
             Event::Command { command, answer } => self.ask(command, answer),
             Event::Init { request, answer } => self.init_again(&request, answer),
             Event::Join { answer, .. } => reply(&answer, Err(Failure::AlreadySwarm)),
+            Event::LocalTasks { answer } => reply(&answer, Ok(self.node.worker.tasks())),
             Event::Tokens { answer } => reply(&answer, self.tokens()),
             Event::ChangeTrust { change, answer } => self.change_trust(change, answer),
             Event::UnlockKey { answer } => reply(&answer, self.unlock_key()),
@@ -355,6 +356,7 @@ impl Brain {
                 }
             }
         }
+        self.log_changes(now.mono);
         self.look_at_gossip(now.mono);
         self.hand_over_writes();
         self.tell_begun();
@@ -387,6 +389,7 @@ impl Brain {
             self.node.links.set_leader(leader, leads);
         }
         self.leader = leader;
+        self.shared.note_leaderless(leader.is_none());
         if index != self.seen {
             self.seen = index;
             self.watch_nodes(now.mono);
@@ -469,6 +472,7 @@ impl Brain {
 
 /// Tells the API whether the node is in a swarm.
 pub(super) fn publish(shared: &Arc<Shared>, state: SwarmState) {
+    shared.note_leaderless(false);
     if state == SwarmState::Inactive {
         shared.note_refusal(None);
     }

@@ -14,6 +14,7 @@ use async_channel::{Sender, TrySendError};
 pub use crate::logic::manager::io::{Command, CommandError, Reply, View};
 use crate::logic::raft::io::Ticket;
 
+use super::asking::LEADERLESS;
 use super::execs::{self, ExecLine, ExecWork};
 use super::lanes::Absent;
 use super::links::{Heard, VolumeQuery};
@@ -65,6 +66,8 @@ pub(super) struct Shared {
     pub(super) refused: RwLock<Vec<RefusedPort>>,
     /// Why the leader wants no session with this node.
     pub(super) refusal: RwLock<Option<String>>,
+    /// Since when this node's manager has known no leader.
+    pub(super) leaderless_since: RwLock<Option<Instant>>,
 }
 
 /// How long a service update waits for nodes to check their images.
@@ -73,6 +76,12 @@ const IMAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 impl Shared {
     pub(super) fn stale_images(&self) -> StaleImages {
         StaleImages { data: self.data.clone(), images: Arc::clone(&self.images) }
+    }
+
+    /// Records whether this node's manager is without a leader.
+    pub(super) fn note_leaderless(&self, leaderless: bool) {
+        let mut since = self.leaderless_since.write().unwrap_or_else(PoisonError::into_inner);
+        *since = leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// What the proxy said of its newest table.
@@ -97,6 +106,8 @@ impl Shared {
 pub(super) enum Event {
     /// A command and where its answer goes.
     Command { command: Command, answer: SyncSender<Result<Reply, Failure>> },
+    /// List this node's tasks.
+    LocalTasks { answer: SyncSender<Result<Vec<Arc<Task>>, Failure>> },
     /// Make a cluster of this one node.
     Init { request: InitRequest, answer: SyncSender<Result<NodeId, Failure>> },
     /// Become a node of a cluster.
@@ -205,6 +216,9 @@ pub enum Failure {
     /// The manager refused.
     #[error(transparent)]
     Refused(CommandError),
+    /// Docker's text for a cluster without a leader, then the missing managers and the remedy; 503.
+    #[error("{0}")]
+    NoQuorum(String),
     /// Docker's text for a manager's command without a swarm; 503.
     #[error(
         "This node is not a swarm manager. Use \"skep init\" or \"skep join\" to connect this node to swarm and try again."
@@ -297,6 +311,21 @@ impl Handle {
                 Err(Failure::Host("the manager answered a read with something else".to_owned()))
             }
         }
+    }
+
+    /// Whether this node is a manager that has had no leader for longer than an election takes.
+    #[must_use]
+    pub fn lacks_quorum(&self) -> bool {
+        let since = self.shared.leaderless_since.read().unwrap_or_else(PoisonError::into_inner);
+        since.is_some_and(|since| since.elapsed() >= LEADERLESS.as_std())
+    }
+
+    /// This node's tasks with their current status. Needs no manager.
+    ///
+    /// # Errors
+    /// [`Failure::NotInSwarm`] or [`Failure::Locked`].
+    pub fn local_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
+        self.ask(|answer| Event::LocalTasks { answer })
     }
 
     /// Whether this node is in a swarm.

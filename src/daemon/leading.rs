@@ -11,7 +11,9 @@ use super::asking::Waiter;
 use super::brain::Brain;
 use super::copies::{self, Copies};
 use super::links::Heard;
+use super::node_log::NodeLog;
 use super::rotating::Rotation;
+use super::task_log::TaskLog;
 use super::whereabouts::{at, call_address, host_of, reached};
 use crate::base::chain;
 use crate::base::id::NodeId;
@@ -24,7 +26,7 @@ use crate::logic::mesh;
 use crate::logic::worker;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Node, NodeDescription, NodeState, Role};
-use crate::model::peer::{Certified, ManagerAddress, Message, Parting, Refusal, Told};
+use crate::model::peer::{Certified, ManagerAddress, Message, Parting, Present, Refusal, Told};
 
 /// Between two signs to nodes that are away: one may be back and not know where its managers are now.
 const KNOCK_EVERY: Span = Span::from_secs(15);
@@ -65,6 +67,8 @@ pub(super) struct Leading {
     /// The cluster's trust is on its way to the store.
     pub(super) trust_asked: bool,
     copies: Copies,
+    node_log: NodeLog,
+    task_log: TaskLog,
 }
 
 /// A node's session.
@@ -103,7 +107,8 @@ impl Leading {
         let rotation = self.rotation.deadline(now);
         let away = self.sessions.len() < self.watched.len();
         let knock = away.then_some(self.knock_at);
-        [self.membership.deadline(now), hear, probe, knock, rotation].into_iter().flatten().min()
+        let (membership, task_log) = (self.membership.deadline(now), self.task_log.deadline());
+        [membership, hear, probe, knock, rotation, task_log].into_iter().flatten().min()
     }
 }
 
@@ -112,7 +117,8 @@ impl Brain {
     pub(super) fn begin_leading(&mut self, now: Now) {
         log::info!("this node leads the swarm");
         self.end_own_session();
-        self.lead = Some(Leading::default());
+        let index = self.node.seat.as_ref().map_or(0, |seat| seat.manager.store().index());
+        self.lead = Some(Leading { task_log: TaskLog::new(index), ..Leading::default() });
         self.own.states.clear();
         self.shared.note_refusal(None);
         self.look_at_addresses();
@@ -157,8 +163,12 @@ impl Brain {
             }
         }
         for (node, state) in lead.membership.judge(now.mono) {
-            log::info!("node {node} is {state:?}");
-            self.to_manager.push_back(Input::Health { node, state });
+            let parting = lead.membership.parting(node);
+            lead.node_log.record(node, state, parting);
+            self.to_manager.push_back(match parting {
+                Parting::GoesDown => Input::NodeShutDown { node },
+                Parting::Silent | Parting::Restarts => Input::Health { node, state },
+            });
         }
         if lead.knock_at <= now.mono && lead.sessions.len() < lead.watched.len() {
             lead.knock_at = now.mono + KNOCK_EVERY;
@@ -179,6 +189,18 @@ impl Brain {
                     links.probe(node.id, session.unwrap_or_else(|| call_address(node)));
                 }
             }
+        }
+    }
+
+    /// Logs what happened to nodes and tasks. Call it when the manager has processed its inputs.
+    pub(super) fn log_changes(&mut self, now: Time) {
+        let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
+        let manager = &seat.manager;
+        let is_down = |node| manager.node_state(node) == NodeState::Down;
+        let nodes = lead.node_log.lines(now, manager);
+        let tasks = lead.task_log.lines(now, manager.store(), manager.feed(), is_down);
+        for (level, line) in nodes.into_iter().chain(tasks) {
+            log::log!(level, "{line}");
         }
     }
 
@@ -203,10 +225,9 @@ impl Brain {
             lead.states.remove(gone);
             lead.stale_told.remove(gone);
             lead.numbers.remove(gone);
-            if let Some(session) = lead.sessions.remove(gone) {
-                log::info!("node {gone} was removed from the swarm");
-                drop(session);
-            }
+            lead.node_log.forget(*gone);
+            lead.sessions.remove(gone);
+            log::info!("node {gone} was removed from the swarm");
         }
         let heard = self.gossip.heard();
         for new in nodes.difference(&lead.watched) {
@@ -218,11 +239,10 @@ impl Brain {
 
     /// A node begins a session.
     pub(super) fn began(&mut self, now: Time, heard: Heard) {
-        let Heard::Began { node, number, role, certified, description, advertise, from, outbox } =
-            heard
-        else {
+        let Heard::Began { node, number, role, certified, present, from, outbox } = heard else {
             return;
         };
+        let Present { description, advertise, restarted } = *present;
         let managers = Message::Told(Told::Managers(self.own.managers.clone()));
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         if seat.manager.store().node(node).is_none() {
@@ -247,7 +267,6 @@ impl Brain {
             log::warn!("{text}");
             return refuse(&outbox, Refusal::Other(text));
         }
-        log::info!("node {node} ({}) has a session", description.hostname);
         lead.numbers.insert(node, number);
         // Its disk may have the roots of before: it went away before it could write those of now.
         let trust = self.issuer.as_ref().is_none_or(|issuer| {
@@ -273,6 +292,10 @@ impl Brain {
         };
         lead.sessions.insert(node, session);
         lead.membership.begin(now, node);
+        lead.node_log.record(node, NodeState::Ready, Parting::Silent);
+        if restarted {
+            self.to_manager.push_back(Input::NodeRestarted { node });
+        }
         self.to_manager.push_back(Input::WorkerJoined { node, description, feature_level });
         self.look_at_role(now, node);
     }
@@ -303,7 +326,7 @@ impl Brain {
         // What it said last counts, also where its session was given up before that was heard.
         lead.membership.end(node, parting);
         if lead.sessions.remove(&node).is_some() {
-            log::info!("the session of node {node} is over");
+            log::debug!("the session of node {node} ended");
             self.to_manager.push_back(Input::WorkerLeft { node });
         }
     }

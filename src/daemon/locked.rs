@@ -159,6 +159,7 @@ impl Waiting {
             | Event::ChangeLock { answer, .. } => reply(&answer, Err(Failure::Locked)),
             Event::Tokens { answer } => reply(&answer, Err(Failure::Locked)),
             Event::Volumes(query) => reply(&query.answer, Err(Failure::Locked)),
+            Event::LocalTasks { answer } => reply(&answer, Err(Failure::Locked)),
             Event::UnlockKey { answer } => reply(&answer, Err(Failure::Locked)),
             Event::Acted { task, outcome } => {
                 let outcome = self.hands.acts.ended(task, outcome);

@@ -34,9 +34,11 @@ mod memory;
 mod mount_waits;
 mod names;
 mod node;
+mod node_log;
 pub mod options;
 mod papers;
 mod plane_thread;
+mod quorum;
 mod records;
 mod requests;
 mod rotating;
@@ -45,6 +47,7 @@ mod signals;
 mod stale_images;
 mod starting;
 mod steps;
+mod task_log;
 mod task_net;
 mod waiting;
 pub mod whereabouts;
@@ -147,6 +150,7 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
         plane: host.plane.clone(),
         refused: RwLock::default(),
         refusal: RwLock::default(),
+        leaderless_since: RwLock::default(),
     });
     let socket = options.socket().map_err(Fatal::told)?;
     let mut identity = Identity::read(&options.data_root)

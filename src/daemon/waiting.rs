@@ -97,6 +97,7 @@ fn without_swarm(event: Event) {
         Event::Command { answer, .. }
         | Event::ChangeTrust { answer, .. }
         | Event::ChangeLock { answer, .. } => reply(&answer, Err(Failure::NoSwarm)),
+        Event::LocalTasks { answer } => reply(&answer, Err(Failure::NotInSwarm)),
         Event::UnlockKey { answer } => reply(&answer, Err(Failure::NoSwarm)),
         Event::Unlock { answer, .. } => reply(&answer, Err(Failure::NoSwarm)),
         Event::Leave { answer, .. } => reply(&answer, Err(Failure::NotInSwarm)),

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
+use crate::model::dispatcher::HEARTBEAT_MIN;
 use crate::model::node::NodeState;
 use crate::model::peer::Parting;
 
 /// Between two pings of a session.
-pub const PING: Span = Span::from_millis(400);
+pub const PING: Span = HEARTBEAT_MIN;
 
 /// A session that is silent for this long is over, and so is a kernel.
 pub const SILENCE: Span = Span::from_millis(1_200);
@@ -232,6 +233,12 @@ impl Membership {
     #[must_use]
     pub fn is_ready(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|watch| watch.told == Some(NodeState::Ready))
+    }
+
+    /// What a node announced when its session ended.
+    #[must_use]
+    pub fn parting(&self, node: NodeId) -> Parting {
+        self.nodes.get(&node).map_or(Parting::Silent, |watch| watch.evidence.parting)
     }
 
     /// When to judge although nothing is heard.

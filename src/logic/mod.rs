@@ -7,6 +7,7 @@
 
 pub mod allocator;
 pub mod codec;
+pub mod failover;
 #[cfg(test)]
 mod fixture;
 pub mod manager;

@@ -1,5 +1,5 @@
-//! How often workers are to report, as the user has said it. Nothing here is tuned by it: a session tells
-//! sooner who is lost, and costs less. It is kept because tools set it and expect to read it again.
+//! The `--dispatcher-heartbeat` setting. As in Docker, a node's tasks are replaced after three periods
+//! of silence. The setting does not change how often sessions ping, or when routing to a node stops.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,21 +17,32 @@ const RECORD_BYTES_MAX: usize = 64;
 
 const VERSION: u16 = 1;
 
+/// The default and shortest period: the interval at which sessions ping.
+pub const HEARTBEAT_MIN: Span = Span::from_millis(400);
+
+/// The number of silent periods after which a node's tasks are replaced.
+const MISSED_HEARTBEATS: u64 = 3;
+
 /// The record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dispatcher {
-    /// Between two reports.
+    /// The heartbeat period.
     pub heartbeat: Span,
 }
 
 impl Default for Dispatcher {
-    /// Swarm's.
     fn default() -> Self {
-        Self { heartbeat: Span::from_secs(5) }
+        Self { heartbeat: HEARTBEAT_MIN }
     }
 }
 
 impl Dispatcher {
+    /// How long a node must be silent before its tasks are replaced.
+    #[must_use]
+    pub const fn replace_after(self) -> Span {
+        Span::from_nanos(self.heartbeat.as_nanos().saturating_mul(MISSED_HEARTBEATS))
+    }
+
     /// For the store.
     ///
     /// # Errors
@@ -46,7 +57,9 @@ impl Dispatcher {
     /// When this release does not know its version, or it has another shape.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (frame, _rest) = wire::split(bytes, RECORD_BYTES_MAX)?;
-        frame.decode(Kind::DISPATCHER, VERSION)
+        let stored: Self = frame.decode(Kind::DISPATCHER, VERSION)?;
+        // Release 0.1.0 stored any period.
+        Ok(Self { heartbeat: stored.heartbeat.max(HEARTBEAT_MIN) })
     }
 }
 
@@ -62,5 +75,11 @@ mod tests {
         expect_test::expect_file!["../../tests/data/wire/dispatcher-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(Dispatcher::decode(&bytes), Ok(record));
+    }
+
+    #[test]
+    fn a_stored_period_below_the_minimum_reads_as_the_default() {
+        let bytes = Dispatcher { heartbeat: Span::from_millis(10) }.encode().unwrap();
+        assert_eq!(Dispatcher::decode(&bytes), Ok(Dispatcher::default()));
     }
 }

@@ -20,7 +20,7 @@ pub use self::message::{MEMBER_BYTES_MAX, Message, limit};
 use super::cluster::FEATURE_LEVEL;
 use super::join_token::RootDigest;
 use super::node::{Availability, NodeState, Role};
-use super::schema::BASE_LEVEL;
+use super::schema::{Advisory, BASE_LEVEL};
 use super::validity::Standing;
 use super::wire::Kind;
 use crate::base::id::{ClusterId, NodeId};
@@ -405,6 +405,10 @@ pub struct Present {
     pub description: Vec<u8>,
     /// `host:port` that others reach it at; an empty host is the one that the manager sees.
     pub advertise: String,
+    /// This is the first session since the daemon started, so a link failure was not the reason
+    /// for the node's absence.
+    #[serde(with = "Advisory::<2>")]
+    pub restarted: bool,
 }
 
 /// What a node is told in its session besides assignments.

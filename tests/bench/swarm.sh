@@ -4,8 +4,8 @@
 #
 # The machines are network namespaces of this one, so all of them share its cores and its disk.
 #
-#   sudo tests/bench/swarm.sh [form|node|leader|loss|idle …]    (default: all)
-#   ROUNDS=30   rounds of form, node and leader      LOSS_SECONDS=600      IDLE_SECONDS=60
+#   sudo tests/bench/swarm.sh [form|node|leader|repeat|loss|idle …]    (default: all)
+#   ROUNDS=30   rounds of form, node, leader and repeat      LOSS_SECONDS=600      IDLE_SECONDS=60
 #   NODES=3     machines of idle                     SKEP=path skips the release build
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
@@ -66,6 +66,16 @@ no_tasks() {
 }
 
 id_of() { api_of "$1" /info | jq -r .Swarm.NodeID; }
+
+# Prints the number of the machine that leads.
+leading_machine() {
+  local address=
+  until [ -n "$address" ]; do
+    address=$(api_of 1 /nodes | jq -r '.[]? | objects | select(.ManagerStatus.Leader) | .ManagerStatus.Addr')
+  done
+  address=${address#10.9.1.}
+  echo "${address%:*}"
+}
 
 form() {
   echo "form: init, join, first replicas"
@@ -143,11 +153,7 @@ leader() {
   on 1 service create -q -d --name web skep/hello >/dev/null
   local out=$swarm_dir round from n leads other
   for round in $(seq "$rounds"); do
-    leads=
-    until [ -n "$leads" ]; do
-      leads=$(api_of 1 /nodes | jq -r '.[] | select(.ManagerStatus.Leader) | .ManagerStatus.Addr')
-      leads=${leads#10.9.1.} leads=${leads%:*}
-    done
+    leads=$(leading_machine)
     other=$((leads % 3 + 1))
     from=$(micros)
     kill -9 "${swarm_pids[leads]}"
@@ -159,6 +165,59 @@ leader() {
     for n in 1 2 3; do swarm_ready 3 "$n"; done
   done
   told "leader dies: next service update is accepted" "$out/next"
+  swarm_stop
+}
+
+# Cuts the power of manager $1, and restarts it after its replicas have been replaced. Appends the
+# times to the files $2.write, $2.down, $2.elsewhere and $2.ready.
+power_cycle() {
+  local victim pids from writer n observer=$(($1 % 3 + 1))
+  victim=$(id_of "$1")
+  # This leaves the observer with an open connection for forwarded writes.
+  on "$observer" network rm probe >/dev/null
+  pids=$(machine_pids "$1")
+  from=$(micros)
+  machine_cut "$1"
+  {
+    on "$observer" network create -d overlay probe >/dev/null
+    echo $(($(micros) - from)) >>"$2.write"
+  } &
+  writer=$!
+  machine_kill "$1" $pids
+  state_is "$observer" "$victim" down
+  echo $(($(micros) - from)) >>"$2.down"
+  swarm_ready 3 "$observer"
+  echo $(($(micros) - from)) >>"$2.ready"
+  # A machine that has just restarted has no replicas to replace, which gives a negative time.
+  running_after "$observer" web 8 "$from" "$victim" | awk '$1 > 0' >>"$2.elsewhere"
+  wait "$writer"
+  machine_plug "$1"
+  machine_start "$1"
+  for n in 1 2 3; do swarm_ready 4 "$n"; done
+}
+
+repeat() {
+  echo "repeat: three managers and a worker; the leader loses power and restarts, then a manager does 0 to 4 s later"
+  swarm_start "$skep" 4
+  swarm_init manager manager worker
+  on 1 network create -d overlay probe >/dev/null
+  local out=$swarm_dir round leads which
+  for round in $(seq "$rounds"); do
+    on 1 service create -q -d --stop-signal KILL --name web --replicas 8 skep/hello >/dev/null
+    running_after 1 web 8 0 >/dev/null
+    leads=$(leading_machine)
+    power_cycle "$leads" "$out/first"
+    sleep $((round % 5))
+    power_cycle $(((leads + round) % 3 + 1)) "$out/second"
+    on 1 service rm web >/dev/null
+    no_tasks
+  done
+  for which in first second; do
+    told "$which loss: down" "$out/$which.down"
+    told "$which loss: its replicas run elsewhere" "$out/$which.elsewhere"
+    told "$which loss: all other nodes are ready" "$out/$which.ready"
+    told "$which loss: a concurrent write succeeds" "$out/$which.write"
+  done
   swarm_stop
 }
 
@@ -230,10 +289,10 @@ idle() {
   swarm_stop
 }
 
-[ $# -gt 0 ] || set -- form node leader loss idle
+[ $# -gt 0 ] || set -- form node leader repeat loss idle
 for part in "$@"; do
   case $part in
-    form | node | leader | loss | idle) "$part" ;;
-    *) die "unknown part: $part (form, node, leader, loss, idle)" ;;
+    form | node | leader | repeat | loss | idle) "$part" ;;
+    *) die "unknown part: $part (form, node, leader, repeat, loss, idle)" ;;
   esac
 done

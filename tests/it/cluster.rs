@@ -13,6 +13,7 @@ use crate::effort::time_budget;
 mod alone;
 mod crowd;
 mod exec;
+mod failover;
 mod joins;
 mod lease;
 mod logs;
@@ -64,6 +65,15 @@ impl Cluster {
         ip(&["-n", ns, "route", "add", "default", "via", "10.9.0.254"]);
         ip(&["-n", bridge, "link", "set", &port, "master", "br0"]);
         ip(&["-n", bridge, "link", "set", &port, "up"]);
+    }
+
+    /// Gives a machine a new link after a power cut, once the kernel has removed the old one.
+    fn replug(&self, n: usize) {
+        let show = ["-n", &self.bridge, "link", "show", &format!("p{n}")];
+        self.nodes[n].wait("the old link is gone", || {
+            (!Command::new("ip").args(show).output().expect("ip").status.success()).then_some(())
+        });
+        self.plug(n);
     }
 
     /// The first makes a swarm, the others join it as `roles` says.
@@ -388,7 +398,7 @@ fn a_node_that_leaves_is_down_at_once() {
     assert!(!cluster.states(0).contains(&(address(1), "unknown".to_owned())));
     cluster.wait_state(0, 1, "down");
     let log = first.daemon_log();
-    let (_, after) = log.rsplit_once("has a session").expect("it had one");
+    let (_, after) = log.rsplit_once("is Ready").expect("it joined");
     assert!(after.contains("is Down") && !after.contains("is Unknown"), "{log}");
 }
 

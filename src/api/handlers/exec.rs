@@ -23,7 +23,7 @@ pub(super) fn create(api: &Api, typed: &str, call: &mut Call<'_>) -> Result<Repl
     if wanted.cmd.is_empty() {
         return Err(ApiError::invalid("No exec command specified"));
     }
-    let tasks = tasks(api.engine.as_ref())?;
+    let tasks = tasks(api.engine.as_ref(), typed)?;
     let (task, node) = lookup(&tasks, typed)?;
     if !may_run(task) {
         return Err(ApiError::new(409, ExecFailure::NotRunning(task.id).to_string()));
@@ -62,7 +62,7 @@ pub(super) fn resize(api: &Api, id: &str, call: &Call<'_>) -> Result<Reply, ApiE
 /// `GET /containers/{name}/json`: clients look before they ask for a process. By name only: by its id a
 /// task is to be found as a task (`docker inspect`).
 pub(super) fn container(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError> {
-    let tasks = tasks(engine)?;
+    let tasks = tasks(engine, typed)?;
     let (task, _) = lookup(&tasks, typed)?;
     if task.id.to_string().starts_with(typed) {
         return Err(no_container(typed));
@@ -95,10 +95,19 @@ pub(super) fn container(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiEr
     }))
 }
 
-/// A manager knows the tasks of all nodes, a worker its own.
-fn tasks(engine: &dyn Engine) -> Result<Vec<Arc<Task>>, ApiError> {
-    match engine.view() {
-        Ok(view) => Ok(view.tasks.clone()),
+/// The tasks in which to look for `typed`: those of all nodes, or only this node's on a worker and
+/// without a quorum.
+fn tasks(engine: &dyn Engine, typed: &str) -> Result<Vec<Arc<Task>>, ApiError> {
+    match engine.view_if_quorum() {
+        Ok(Some(view)) => Ok(view.tasks.clone()),
+        Ok(None) => {
+            let tasks = engine.local_tasks()?;
+            match lookup(&tasks, typed) {
+                // It may run elsewhere. Wait for a leader, or report why there is none.
+                Err(error) if error.status == 404 => Ok(engine.view()?.tasks.clone()),
+                Ok(_) | Err(_) => Ok(tasks),
+            }
+        }
         Err(Failure::NotManager) => engine.own_tasks(),
         Err(failure) => Err(failure.into()),
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::{service, task};
+use super::{local, service, task};
 use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::engine::{Engine, LogSource};
@@ -19,7 +19,7 @@ use crate::api::errors::ApiError;
 use crate::api::query::Query;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::daemon::handle::View;
+use crate::daemon::handle::{Failure, View};
 use crate::daemon::logs::LinesNext;
 use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, MULTIPLEXED_STREAM, RAW_STREAM, StdStream,
@@ -43,6 +43,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// First API version whose frames have a `Content-Type` of their own.
 const MULTIPLEXED_SINCE: u16 = 42;
 
+const NO_QUORUM: &str =
+    "skep: warning: the swarm has no leader, so logs of tasks on other nodes are missing\n";
+
 /// What the client wants.
 #[derive(Clone, Debug)]
 struct Options {
@@ -64,7 +67,16 @@ enum Whose {
 
 /// `GET /services/{id}/logs`.
 pub(super) fn of_service(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let view = api.engine.view()?;
+    let view = match api.engine.view_if_quorum()? {
+        Some(view) => view,
+        None => match local::task_of_service(&api.engine.local_tasks()?, typed) {
+            Some(task) => {
+                let options = options(&call.query, task.spec.container.tty)?;
+                return Ok(stream(api, call, Whose::Service(task.service), options));
+            }
+            None => api.engine.view()?,
+        },
+    };
     let service = service::lookup(&view, typed)?;
     let options = options(&call.query, service.spec.task.container.tty)?;
     Ok(stream(api, call, Whose::Service(service.id), options))
@@ -72,8 +84,14 @@ pub(super) fn of_service(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result
 
 /// `GET /tasks/{id}/logs`.
 pub(super) fn of_task(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let view = api.engine.view()?;
-    let task = task::lookup(&view, typed)?;
+    let tasks = match api.engine.view_if_quorum()? {
+        Some(view) => view.tasks.clone(),
+        None => match api.engine.local_tasks()? {
+            tasks if task::among(&tasks, typed).is_ok() => tasks,
+            _elsewhere => api.engine.view()?.tasks.clone(),
+        },
+    };
+    let task = task::among(&tasks, typed)?;
     let options = options(&call.query, task.spec.container.tty)?;
     Ok(stream(api, call, Whose::Task(task.id), options))
 }
@@ -142,6 +160,7 @@ fn stream(api: &Arc<Api>, call: &Call<'_>, whose: Whose, options: Options) -> Re
                 told: BTreeSet::new(),
                 heard: BTreeMap::new(),
                 missing: BTreeMap::new(),
+                warned: false,
                 gathered: Vec::new(),
                 out,
             };
@@ -197,6 +216,8 @@ struct Logs<'a> {
     heard: BTreeMap<NodeId, i128>,
     /// Why lines are missing at the end.
     missing: BTreeMap<NodeId, String>,
+    /// The client was warned of the current loss of quorum.
+    warned: bool,
     gathered: Vec<u8>,
     out: &'a mut StreamWriter,
 }
@@ -247,7 +268,12 @@ impl Logs<'_> {
 
     /// Opens the logs of tasks that were not seen before. True while there may be more of them.
     fn look(&mut self, first: bool) -> Result<bool, End> {
-        let view = self.engine.view().map_err(|error| End::Failed(error.into()))?;
+        let failed = |error: Failure| End::Failed(error.into());
+        let (view, quorum) = match self.engine.view_if_quorum().map_err(failed)? {
+            Some(view) => (view, true),
+            None => (Arc::new(local::view(self.engine).map_err(failed)?), false),
+        };
+        self.warn_without_quorum(&view, quorum);
         let follow = self.options.query.follow;
         let mut tasks: Vec<&Arc<Task>> = view
             .tasks
@@ -282,11 +308,27 @@ impl Logs<'_> {
             }
         }
         Ok(match self.whose {
+            Whose::Service(_) if !quorum => true,
+            Whose::Task(_) if !quorum => !self.told.is_empty(),
             Whose::Service(id) => view.services.iter().any(|service| service.id == id),
             Whose::Task(id) => {
                 self.told.iter().next().is_some() && view.tasks.iter().any(|task| task.id == id)
             }
         })
+    }
+
+    /// Sends one warning per loss of quorum, as a line of one of the service's local tasks.
+    fn warn_without_quorum(&mut self, view: &View, quorum: bool) {
+        self.warned &= !quorum;
+        let Whose::Service(id) = self.whose else { return };
+        if quorum || self.warned {
+            return;
+        }
+        let Some(task) = view.tasks.iter().find(|task| task.service == id) else { return };
+        let text = NO_QUORUM.to_owned();
+        let line = TaskLine { task: task.id, is_stderr: true, time_ns: now_ns(), text };
+        encode(&line, &details(task), &self.options, &mut self.gathered);
+        self.warned = true;
     }
 
     fn open(&mut self, node: NodeId, tasks: Vec<TaskId>, first: bool) {

@@ -4,6 +4,7 @@ mod cluster_volume;
 mod exec;
 mod image;
 mod image_filter;
+mod local;
 mod logs;
 mod metrics;
 mod network;
@@ -53,6 +54,7 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::ServiceUpdate(id) => service::update(api, id, call),
         Route::ServiceRemove(id) => service::remove(engine, id),
         Route::Tasks => task::list(engine, call),
+        Route::LocalTasks => local::list(engine),
         Route::Task(id) => task::inspect(engine, id),
         Route::Container(name) => exec::container(engine, name),
         Route::ExecCreate(name) => exec::create(api, name, call),

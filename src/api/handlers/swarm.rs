@@ -11,7 +11,7 @@ use crate::daemon::handle::{
     TrustChange,
 };
 use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL, Founding};
-use crate::model::dispatcher::{Dispatcher, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::engine::swarm as json;
 use crate::model::network::{BadSubnet, Subnet};
 use crate::model::node::{Availability, Role};
@@ -169,7 +169,7 @@ fn check_known(asked: &json::SwarmSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Keeps how often workers are to report, where that is said and was something else.
+/// The command that stores the heartbeat period, if the request changes it.
 fn dispatcher(asked: &json::SwarmSpec, had: Dispatcher) -> Result<Option<Command>, ApiError> {
     let heartbeat = u64::try_from(asked.dispatcher.heartbeat_period).map_err(|_negative| {
         ApiError::invalid("heartbeat time period cannot be a negative duration".to_owned())
@@ -177,6 +177,12 @@ fn dispatcher(asked: &json::SwarmSpec, had: Dispatcher) -> Result<Option<Command
     let wanted = Dispatcher { heartbeat: Span::from_nanos(heartbeat) };
     if heartbeat == 0 || wanted == had {
         return Ok(None);
+    }
+    if wanted.heartbeat < HEARTBEAT_MIN {
+        return Err(ApiError::invalid(format!(
+            "the dispatcher heartbeat period must be at least {:?}",
+            HEARTBEAT_MIN.as_std()
+        )));
     }
     let payload = wanted.encode().map_err(|err| ApiError::new(500, err.to_string()))?;
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());

@@ -118,6 +118,9 @@ pub struct Ps {
     /// format output: "table", "table TEMPLATE", "json" or a Go template
     #[argh(option, arg_name = "string")]
     pub format: Option<String>,
+    /// list this node's tasks without asking the managers; works on workers and without a quorum
+    #[argh(switch)]
+    pub local: bool,
     /// do not map IDs to Names
     #[argh(switch)]
     pub no_resolve: bool,

@@ -56,7 +56,8 @@ pub struct Init {
     /// validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub cert_expiry: Option<i64>,
-    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s); kept and shown, it changes nothing
+    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); the tasks of a silent node are
+    /// replaced after three periods
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
     /// create a new cluster from the current state
@@ -175,7 +176,8 @@ pub struct Update {
     /// validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub cert_expiry: Option<i64>,
-    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s); kept and shown, it changes nothing
+    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); the tasks of a silent node are
+    /// replaced after three periods
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
     /// move running tasks when nodes come or change, so that each has its share (true|false)

@@ -12,23 +12,27 @@ use crate::base::escape;
 use crate::cli::CliError;
 use crate::cli::age;
 use crate::cli::args::service::Logs;
-use crate::cli::client::{Payload, encode};
+use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::error::plain;
 use crate::cli::query::short;
-use crate::cli::tasks::Names;
+use crate::cli::tasks::{LOCAL_PATH, Names};
 use crate::model::engine::service::Service;
 use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, FRAME_HEADER, StdStream,
 };
-use crate::model::engine::task::Task;
+use crate::model::engine::task::{LocalTasks, Task};
 
 /// Bytes of one frame.
 const FRAME_BYTES_MAX: u32 = 16 << 20;
 
+/// Part of Docker's error for a cluster without a quorum.
+const NO_LEADER: &str = "The swarm does not have a leader";
+
 /// Streams the logs of a service or of one task.
 pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     let target = &args.target;
+    let mut local = false;
     let (base, tty, width) = match ctx.client.get::<Service>(&path(target)) {
         Ok(service) => {
             let template = &service.spec.task_template;
@@ -45,6 +49,11 @@ pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
             let tty = task.spec.container_spec.as_ref().is_some_and(|spec| spec.tty);
             (format!("/tasks/{}", encode(&task.id)), tty, 1)
         }
+        // Without a quorum, the daemon still serves the logs of its own node's tasks.
+        Err(error) if error.to_string().contains(NO_LEADER) => {
+            local = true;
+            find_local(&ctx.client.get(LOCAL_PATH)?, target).ok_or(error)?
+        }
         Err(error) => return Err(error),
     };
     if tty && !args.raw {
@@ -57,6 +66,7 @@ pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
         names: Names::new(&client, !args.no_resolve),
         known: BTreeMap::new(),
         tasks: BTreeMap::new(),
+        local: local.then_some(&client),
         width,
         args,
     };
@@ -65,6 +75,22 @@ pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
         return copy(&mut body, ctx);
     }
     frames(&mut body, ctx, &mut prefixes)
+}
+
+/// The path, terminal flag and slot width of a local task or its service.
+fn find_local(local: &LocalTasks, target: &str) -> Option<(String, bool, usize)> {
+    let tty = |task: &Task| task.spec.container_spec.as_ref().is_some_and(|spec| spec.tty);
+    let is_named = |id: &String| local.services.get(id).is_some_and(|name| name == target);
+    if let Some(task) = local.tasks.iter().find(|task| is_named(&task.service_id)) {
+        return Some((path(&task.service_id), tty(task), 1));
+    }
+    // The daemon reports a prefix that is ambiguous.
+    let task = local.tasks.iter().find(|task| task.service_id.starts_with(target));
+    if let Some(task) = task {
+        return Some((path(target), tty(task), 1));
+    }
+    let task = local.tasks.iter().find(|task| task.id.starts_with(target))?;
+    Some((format!("/tasks/{}", encode(target)), tty(task), 1))
 }
 
 fn request(base: &str, args: &Logs) -> Result<String, CliError> {
@@ -175,6 +201,8 @@ struct Prefixes<'a> {
     names: Names<'a>,
     known: BTreeMap<(String, String, String), String>,
     tasks: BTreeMap<String, u64>,
+    /// Set without a quorum: names and slots then come from the list of local tasks.
+    local: Option<&'a Client>,
     width: usize,
     args: &'a Logs,
 }
@@ -230,6 +258,12 @@ impl Prefixes<'_> {
     }
 
     fn slot(&mut self, task: &str) -> u64 {
+        if let Some(client) = self.local.filter(|_| !self.tasks.contains_key(task))
+            && let Ok(local) = client.get::<LocalTasks>(LOCAL_PATH)
+        {
+            self.names.add_local(&local);
+            self.tasks.extend(local.tasks.into_iter().map(|task| (task.id, task.slot)));
+        }
         if let Some(slot) = self.tasks.get(task) {
             return *slot;
         }

@@ -49,12 +49,15 @@ pub(super) async fn forward(
             Ok(addresses) => {
                 for address in addresses {
                     let call = shared.forwarder.call(leader, address, bytes.clone(), FORWARD_MAX);
-                    match Box::pin(call).await {
-                        Ok(bytes) => {
+                    match shared.unless(|book| book.has_other_leader(leader), Box::pin(call)).await
+                    {
+                        Some(Ok(bytes)) => {
                             answer = Some(bytes);
                             break;
                         }
-                        Err(err) => log::debug!("a command: {}", chain::text(&err)),
+                        Some(Err(err)) => log::debug!("a command: {}", chain::text(&err)),
+                        // The event loop sends the command again, to the new leader.
+                        None => break,
                     }
                 }
             }

@@ -20,6 +20,7 @@ mod own_session;
 mod peer;
 mod serve;
 mod volumes;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -47,7 +48,7 @@ use crate::host::pki::{Credentials, PkiError, Root};
 use crate::host::vault::Vault;
 use crate::model::node::{NodeDescription, Role};
 use crate::model::peer::{
-    AskedLogs, Certified, Join, Joined, ManagerAddress, Parting, Refusal, Renewed, Told,
+    AskedLogs, Certified, Join, Joined, ManagerAddress, Parting, Present, Refusal, Renewed, Told,
 };
 use crate::model::schema::BASE_LEVEL;
 
@@ -72,9 +73,7 @@ pub(in crate::daemon) enum Heard {
         /// What its certificate lets it be.
         role: Role,
         certified: Certified,
-        description: Vec<u8>,
-        /// `host:port` that it says others reach it at.
-        advertise: String,
+        present: Box<Present>,
         from: SocketAddr,
         outbox: Outbox,
     },
@@ -186,6 +185,8 @@ struct Shared {
     book: Mutex<Book>,
     /// Wakes the session when the book changes.
     changed: Sender<()>,
+    /// Wakes the calls that a change of the book makes obsolete.
+    watch: watch::Watch,
     credentials: Mutex<Credentials>,
     /// Held while they are written.
     writing: smol::lock::Mutex<()>,
@@ -274,6 +275,7 @@ impl Links {
             numbers: AtomicU64::new(0),
             book: Mutex::new(Book { managers, advertise, ..Book::default() }),
             changed,
+            watch: watch::Watch::default(),
             credentials: Mutex::new(credentials),
             writing: smol::lock::Mutex::new(()),
             runtime,
@@ -486,7 +488,22 @@ impl Shared {
         self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Runs `work`, but gives `None` as soon as the book makes it obsolete. A call to a lost node
+    /// would otherwise last until its timeout.
+    async fn unless<T>(
+        &self,
+        is_obsolete: impl Fn(&Book) -> bool,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let obsolete = async {
+            self.watch.until(|| is_obsolete(&self.book())).await;
+            None
+        };
+        smol::future::or(async { Some(work.await) }, obsolete).await
+    }
+
     fn wake(&self) {
+        self.watch.notify();
         // One that waits stands for all.
         if self.changed.try_send(()).is_err() {
             log::trace!("the session is awake");

@@ -46,13 +46,19 @@ fn description(shared: &Shared, level: u32) -> Vec<u8> {
 /// Finds the leader and stays in touch with it, until the thread ends.
 pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
     let (mut turn, mut refused, mut short) = (0, RETRY, 0);
+    let (mut restarted, mut hinted) = (true, None);
     loop {
         let book = shared.book().clone();
+        restarted &= !book.leads;
         if book.parting || book.leads || book.managers.is_empty() {
             if changes.recv().await.is_err() {
                 return;
             }
             continue;
+        }
+        // On even turns `find` follows the hint. A new hint is tried first.
+        if std::mem::replace(&mut hinted, book.hints.leader) != book.hints.leader {
+            turn += turn % 2;
         }
         let (mut wait, found) = (RETRY, find(&shared, &book, &mut turn).await);
         if let Err(refusal @ Refusal::Removed) = found {
@@ -62,7 +68,8 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
             let number = shared.number();
             let (outbox, drain) = Outbox::new(connection.level());
             let description = description(&shared, outbox.level());
-            let present = Present { description, advertise: book.advertise.clone() };
+            let present = Present { description, advertise: book.advertise.clone(), restarted };
+            restarted = false;
             if outbox.push(&Message::Present(present)) {
                 shared.tell(Heard::Opened { number, leader, outbox }).await;
                 let (ended, end) = async_channel::bounded(1);
@@ -98,22 +105,24 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
                 shared.tell(Heard::Lost { number }).await;
             }
         }
-        or(
-            async {
-                Timer::after(wait).await;
-            },
-            async {
-                // Another leader is known: it is called at once.
-                while changes.recv().await.is_ok() {
-                    let now = shared.book();
-                    if now.leads || now.leader != book.leader || now.hints != book.hints {
-                        return;
-                    }
-                }
-            },
-        )
-        .await;
+        pause(&shared, &book, &changes, wait).await;
     }
+}
+
+/// Waits before the next attempt, unless the leader or the hints differ from those in `book`.
+async fn pause(shared: &Shared, book: &Book, changes: &Receiver<()>, wait: Duration) {
+    let timeout = async {
+        Timer::after(wait).await;
+    };
+    let changed = async {
+        while changes.recv().await.is_ok() {
+            let now = shared.book();
+            if now.leads || now.leader != book.leader || now.hints != book.hints {
+                return;
+            }
+        }
+    };
+    or(timeout, changed).await;
 }
 
 /// The leader, by its own manager's word, or by any manager's; else why there is none just now.
@@ -135,7 +144,9 @@ async fn find(
     *turn = turn.wrapping_add(1);
     for _hop in 0..HOPS_MAX {
         let manager = next.take().ok_or_else(none)?;
-        match peer::dial(shared, &manager, Call::Session).await {
+        let dial = peer::dial(shared, &manager, Call::Session);
+        let dialled = shared.unless(|now| now.has_new_leader(book), Box::pin(dial)).await;
+        match dialled.ok_or_else(none)? {
             Ok(Dialled { answerer, connection }) => {
                 let leader = answerer.identity.node;
                 log::info!("a session with the leader, node {leader}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_io::Timer;
 
-use super::{Heard, Links, Order, Shared};
+use super::{Book, Heard, Links, Order, Shared};
 use crate::base::chain;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
@@ -49,26 +49,44 @@ impl Links {
 
 /// Carries what the drain gives, until its outbox is gone.
 pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: Drain) {
-    let mut wait = RETRY_MIN;
+    let (mut wait, mut hurried) = (RETRY_MIN, false);
     while !drain.is_over() {
         let address = shared.book().managers.get(&node).cloned();
         let Some(address) = address else { return };
-        match dial(&shared, &ManagerAddress { node, address }, Call::Raft).await {
-            Ok(Dialled { connection, .. }) => {
+        let manager = ManagerAddress { node, address };
+        let dialled = Box::pin(dial(&shared, &manager, Call::Raft));
+        let mut opened = shared.book().incoming(node).opened;
+        // An incoming connection shows that the manager is back, so a pending SYN or a retry wait
+        // is cut short. Only once: two managers that dial at the same time must both finish.
+        let has_called = |book: &Book| !hurried && book.incoming(node).opened != opened;
+        let dialled = shared.unless(has_called, dialled).await;
+        hurried = dialled.is_none();
+        match dialled {
+            None => continue,
+            Some(Ok(Dialled { connection, .. })) => {
                 wait = RETRY_MIN;
                 drain.clear();
                 log::info!("connected to the manager of node {node}");
+                let losses = shared.book().incoming(node).after_loss;
                 shared.tell(Heard::Reachable { peer: node }).await;
-                match connection.carry(&drain, |_nothing| {}).await {
-                    Ok(()) => return,
-                    Err(err) => log::info!("the manager of node {node}: {}", chain::text(&err)),
+                let is_stale = |book: &Book| book.incoming(node).after_loss != losses;
+                let carried = Box::pin(connection.carry(&drain, |_nothing| {}));
+                match shared.unless(is_stale, carried).await {
+                    None => continue,
+                    Some(Ok(())) => return,
+                    Some(Err(err)) => {
+                        log::info!("the manager of node {node}: {}", chain::text(&err));
+                    }
                 }
+                opened = shared.book().incoming(node).opened;
             }
-            Err(err) => log::debug!("the manager of node {node}: {}", chain::text(&err)),
+            Some(Err(err)) => log::debug!("the manager of node {node}: {}", chain::text(&err)),
         }
         // What waits is old by then.
         drain.clear();
-        Timer::after(wait).await;
+        shared
+            .unless(|book| book.incoming(node).opened != opened, async { Timer::after(wait).await })
+            .await;
         wait = (wait * 2).min(RETRY_MAX);
     }
 }

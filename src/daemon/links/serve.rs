@@ -12,7 +12,7 @@ use crate::host::peers::{
     Accepted, ConnectionError, FORWARD_IDLE_MAX, GreetError, Incoming, Listener, Outbox, Welcomed,
 };
 use crate::logic::manager::wire::REPORT_BYTES_MAX;
-use crate::model::peer::{Call, Caller, Message, Parting, Present, Refusal};
+use crate::model::peer::{Call, Caller, Message, Parting, Refusal};
 
 /// Bytes of reports that wait for the brain, besides one more. Who brings another one loses its session,
 /// and tells everything in the next one.
@@ -154,6 +154,8 @@ async fn raft(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<(), C
     }
     shared.book().callers.insert(from, accepted.address.ip());
     let welcomed = accepted.welcome().await?;
+    let number = shared.book().incoming.entry(from).or_default().open();
+    shared.watch.notify();
     // Nothing is ever said here; the outbox keeps the call open.
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
     let carried = welcomed.connection.carry(&drain, |message| {
@@ -165,6 +167,9 @@ async fn raft(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<(), C
     });
     let carried = carried.await;
     drop(outbox);
+    if !matches!(carried, Err(ConnectionError::Silent(_))) {
+        shared.book().incoming.entry(from).or_default().close(number);
+    }
     carried
 }
 
@@ -177,8 +182,8 @@ async fn session(
     let (node, role) = (caller.identity.node, caller.identity.role);
     let certified = caller.certified;
     let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
-    let (description, advertise) = match welcomed.connection.receiver.receive().await? {
-        Message::Present(Present { description, advertise }) => (description, advertise),
+    let present = match welcomed.connection.receiver.receive().await? {
+        Message::Present(present) => Box::new(present),
         Message::GoingDown => {
             shared.tell(Heard::Withdrawn { node }).await;
             return Ok(());
@@ -188,9 +193,7 @@ async fn session(
     let number = shared.number();
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
     // It is held by the brain alone, which so ends the session.
-    shared
-        .tell(Heard::Began { node, number, role, certified, description, advertise, from, outbox })
-        .await;
+    shared.tell(Heard::Began { node, number, role, certified, present, from, outbox }).await;
     let (ended, end) = async_channel::bounded(1);
     let end_now = |why: &str| {
         log::warn!("the session of node {node} is ended: {why}");

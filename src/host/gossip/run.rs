@@ -83,7 +83,10 @@ async fn run(
             End::Stopped => return,
             End::Disowned => {
                 shared.counters.add(Counter::Renewed);
-                log::warn!("others know more of start {before} of gossip than it said: the next");
+                log::info!(
+                    "restarting gossip: other nodes have newer data for this node's generation \
+                     {before}, which is expected after restoring a backup"
+                );
             }
             End::Broken(why) => {
                 shared.counters.add(Counter::Restarted);

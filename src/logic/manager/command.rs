@@ -13,7 +13,6 @@ use crate::logic::orchestrator::{history_limit, jobs};
 use crate::logic::scheduler::TASKS_PER_NODE_MAX;
 use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::template;
-use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::route::LISTENERS_MAX;
@@ -62,8 +61,7 @@ impl Manager {
             }
             Command::RemoveService { id } => self.remove_service(now, request, id),
             Command::AddNode { id, description, role, address, manager } => {
-                let description = *description;
-                let new = NewNode { id, description, role, address, manager };
+                let new = NewNode { id, description: *description, role, address, manager };
                 self.add_node(now, request, new)
             }
             Command::UpdateNode { id, version, spec } => {
@@ -328,13 +326,11 @@ impl Manager {
 
     pub(super) fn view(&self) -> View {
         let store = &self.committed;
-        let state = |id| self.lead.nodes.state(id);
-        let dispatcher = store.resource_named(dispatcher::RESOURCE_KIND, dispatcher::RESOURCE_NAME);
-        let dispatcher = dispatcher.and_then(|it| Dispatcher::decode(&it.payload).ok());
+        let state = |id| self.node_state(id);
         View {
             index: store.index(),
             cluster: store.cluster().cloned(),
-            dispatcher: dispatcher.unwrap_or_default(),
+            dispatcher: self.dispatcher(),
             node: Some(self.config.node),
             leader: self.raft.leader(),
             voters: self.raft.members().voters.clone(),

@@ -9,11 +9,14 @@ use crate::base::id::{NodeId, RequestId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
 use crate::logic::manager::io::{Adopted, Command, Input, Output, Report};
+use crate::logic::mesh::Key;
 use crate::logic::orchestrator::{ORPHAN_AFTER, status};
 use crate::logic::raft::io::{Recovered, Ticket, Write};
 use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::name::Name;
 use crate::model::node::{NodeDescription, NodeState, Role};
+use crate::model::service::PublishMode;
 use crate::model::task::{Task, TaskState, TaskStatus};
 
 const AWAY: NodeId = NodeId::new(8);
@@ -38,6 +41,8 @@ struct Lab {
     told_all: Vec<NodeId>,
     /// The tasks that somebody was told last, and those that are to be removed there.
     told: (Vec<TaskId>, Vec<TaskId>),
+    /// The tasks that were removed from some node's routes.
+    unrouted: Vec<TaskId>,
 }
 
 impl Lab {
@@ -47,7 +52,8 @@ impl Lab {
         let manager =
             Manager::new(begin_tests::config(), Recovered::default(), at(Time(0))).unwrap();
         let (disk, told_all, told) = (Disk::Free, Vec::new(), Default::default());
-        let mut lab = Self { manager, now: Time(0), disk, writes: 0, told_all, told };
+        let mut lab =
+            Self { manager, now: Time(0), disk, writes: 0, told_all, told, unrouted: Vec::new() };
         let mut out = Vec::new();
         lab.manager.bootstrap(at(Time(0)), NodeDescription::default(), &mut out);
         lab.perform(out);
@@ -92,6 +98,10 @@ impl Lab {
                 }
                 let tasks = assignments.tasks.iter().map(|task| task.id).collect();
                 self.told = (tasks, assignments.removed.clone());
+            }
+            if let Output::Mesh { update, .. } = &output {
+                let task = |key: &Key| if let Key::Task(_, id) = key { Some(*id) } else { None };
+                self.unrouted.extend(update.gone.iter().filter_map(task));
             }
             if let Output::Persist { ticket, urgent, write } = output {
                 assert!(matches!(write, Write::Log { .. }));
@@ -176,6 +186,59 @@ fn successor(base: &Task) -> Report {
     let ended = Some(status(TaskState::Failed, Wall(1), "ended"));
     let adopted = vec![Adopted { base: base.id, status: ended, ended: Vec::new(), task }];
     Report { adopted, ..Report::default() }
+}
+
+#[test]
+fn a_node_with_a_backoff_is_down_at_once_and_evicted_later() {
+    for (restarts, shuts_down) in [(false, false), (true, false), (false, true)] {
+        let mut lab = Lab::new();
+        lab.step(Input::Health { node: AWAY, state: NodeState::Down });
+        assert_eq!(lab.wanted("web"), 2, "the first failure has no delay");
+        if restarts {
+            lab.step(Input::NodeRestarted { node: AWAY });
+        }
+        lab.join(AWAY);
+        lab.step(Input::Report { node: AWAY, report: Report::default() });
+        assert_eq!(lab.wanted("web"), 1, "the replacement is withdrawn");
+
+        lab.step(match shuts_down {
+            true => Input::NodeShutDown { node: AWAY },
+            false => Input::Health { node: AWAY, state: NodeState::Down },
+        });
+        assert_eq!(lab.manager.node_state(AWAY), NodeState::Down);
+        if !restarts && !shuts_down {
+            assert_eq!(lab.wanted("web"), 1);
+            lab.now = lab.now + crate::logic::failover::BACKOFF_MIN;
+            assert_eq!(lab.manager.deadline(), Some(lab.now));
+            lab.step(Input::Tick);
+        }
+        assert_eq!(lab.wanted("web"), 2);
+    }
+}
+
+#[test]
+fn routing_stops_before_the_failover_delay_is_over() {
+    let mut lab = Lab::new();
+    let payload = Dispatcher { heartbeat: Span::from_secs(10) }.encode().unwrap();
+    let (kind, name) = (dispatcher::RESOURCE_KIND.into(), dispatcher::RESOURCE_NAME.into());
+    lab.ask(4, Command::SetResource { kind, name, payload });
+    let me = NodeId::new(begin_tests::ME);
+    lab.step(Input::Health { node: me, state: NodeState::Unknown });
+    let mut spec = fixture::spec("api", "image", 1);
+    spec.endpoint.ports.push(fixture::port(80, PublishMode::Ingress));
+    lab.ask(5, Command::CreateService { spec: Box::new(spec.validate().unwrap()) });
+    let task = lab.newest("api").id;
+    lab.told(AWAY, task, TaskState::Running);
+    lab.join(me);
+
+    lab.step(Input::WorkerLeft { node: AWAY });
+    lab.step(Input::Health { node: AWAY, state: NodeState::Down });
+    assert_eq!((lab.unrouted.clone(), lab.wanted("api")), (vec![task], 1));
+    // Three periods, less the silence that preceded the state change.
+    lab.now = lab.now + Span::from_millis(28_800);
+    assert_eq!(lab.manager.eviction_time(AWAY), Some(lab.now));
+    lab.step(Input::Tick);
+    assert_eq!(lab.wanted("api"), 2);
 }
 
 #[test]

@@ -117,6 +117,16 @@ pub enum Input {
         /// How it is.
         state: NodeState,
     },
+    /// A node announced that it shuts down or leaves: it is down, and no failover delay applies.
+    NodeShutDown {
+        /// The node.
+        node: NodeId,
+    },
+    /// A node's next session is the first since its daemon started.
+    NodeRestarted {
+        /// The node.
+        node: NodeId,
+    },
     /// A worker tells what became of its tasks.
     Report {
         /// Which.
@@ -427,7 +437,7 @@ pub struct View {
     pub index: u64,
     /// The cluster.
     pub cluster: Option<Arc<Cluster>>,
-    /// How often workers are to report.
+    /// The heartbeat setting.
     pub dispatcher: Dispatcher,
     /// This manager's node.
     pub node: Option<NodeId>,

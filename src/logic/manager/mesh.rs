@@ -11,10 +11,8 @@ use std::net::IpAddr;
 use super::io::Output;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::logic::mesh::{Fact, Facts, Key, Published, Update};
-use crate::logic::scheduler::Nodes;
 use crate::logic::store::{Applied, Effect, Store, Stored};
 use crate::model::network::{Network, Reach};
-use crate::model::node::NodeState;
 use crate::model::object::ObjectId;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
@@ -117,8 +115,13 @@ impl Mesh {
     }
 
     /// Tells each node what it does not know yet.
-    pub(super) fn flush(&mut self, store: &Store, nodes: &Nodes, out: &mut Vec<Output>) {
-        let changed = self.look(store, nodes);
+    pub(super) fn flush(
+        &mut self,
+        store: &Store,
+        is_down: impl Fn(NodeId) -> bool,
+        out: &mut Vec<Output>,
+    ) {
+        let changed = self.look(store, is_down);
         let moved = std::mem::take(&mut self.moved);
         if !std::mem::take(&mut self.has_fresh) && changed.is_empty() && moved.is_empty() {
             return;
@@ -157,7 +160,7 @@ impl Mesh {
     }
 
     /// Brings the facts up to date; which of them are new, differ or are gone.
-    fn look(&mut self, store: &Store, nodes: &Nodes) -> Vec<Key> {
+    fn look(&mut self, store: &Store, is_down: impl Fn(NodeId) -> bool) -> Vec<Key> {
         let mut changed = Vec::new();
         let facts = &mut self.facts;
         let mut set = |key: Key, fact: Option<Fact>| {
@@ -176,7 +179,7 @@ impl Mesh {
             }
         }
         for (id, on) in std::mem::take(&mut self.tasks) {
-            let up = |node| nodes.state(node) != NodeState::Down;
+            let up = |node| !is_down(node);
             let task = store.task(id).filter(|task| task.node.is_some_and(up));
             let fact = store.network(on).zip(task).and_then(|(on, task)| of_task(on, task));
             set(Key::Task(on, id), fact);

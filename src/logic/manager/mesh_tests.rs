@@ -54,7 +54,7 @@ impl Lab {
 
     fn flush(&mut self) {
         let mut out = Vec::new();
-        self.mesh.flush(&self.store, &self.nodes, &mut out);
+        self.mesh.flush(&self.store, |node| self.nodes.state(node) == NodeState::Down, &mut out);
         self.told += out.len();
         for output in out {
             let Output::Mesh { node, update } = output else { panic!("{output:?}") };
@@ -72,7 +72,7 @@ impl Lab {
         let (mut mesh, mut out) = (Mesh::default(), Vec::new());
         self.known.keys().for_each(|node| mesh.join(*node));
         mesh.begin_again(&self.store);
-        mesh.flush(&self.store, &self.nodes, &mut out);
+        mesh.flush(&self.store, |node| self.nodes.state(node) == NodeState::Down, &mut out);
         assert_eq!(out.len(), self.known.len());
         for output in out {
             let Output::Mesh { node, update } = output else { panic!("{output:?}") };

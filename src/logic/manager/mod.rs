@@ -65,6 +65,7 @@ use self::report::Reports;
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};
+use crate::logic::failover::Failover;
 use crate::logic::orchestrator::{self, Draft, Memory};
 use crate::logic::raft::Raft;
 use crate::logic::raft::io::{self as raft, Ticket};
@@ -140,6 +141,8 @@ struct Lead {
     early: VecDeque<(RequestId, Command)>,
     /// Follows `planned`.
     nodes: Nodes,
+    /// Which nodes are down. `nodes` has them as `Unknown` until their tasks are to be replaced.
+    failover: Failover,
     /// When each node was last heard of.
     heard: BTreeMap<NodeId, Time>,
     reports: Reports,
@@ -190,6 +193,7 @@ impl Manager {
             self.consensus(now, raft::Input::Tick, out);
         }
         self.bootstrap_again(now, out);
+        self.evict_nodes(now);
         let can = self.leads == Leads::Yes && self.raft.takes_proposals();
         if can && self.is_blocked(now) {
             if self.has_reserve() {
@@ -211,9 +215,9 @@ impl Manager {
         self.answer_reads(out);
         if self.leads == Leads::Yes {
             let term = self.raft.durable_term();
-            let Lead { dispatch, mesh, reports, nodes, .. } = &mut self.lead;
+            let Lead { dispatch, mesh, reports, failover, .. } = &mut self.lead;
             // First, so that whom a new task calls is known before it starts.
-            mesh.flush(&self.committed, nodes, out);
+            mesh.flush(&self.committed, |node| failover.is_down(node), out);
             dispatch.flush(&self.committed, reports, term, out);
         }
     }
@@ -264,6 +268,8 @@ impl Manager {
             }
             Input::Load { node, tenths } => self.lead.nodes.set_memory(node, tenths),
             Input::Health { node, state } => self.health(now, node, state),
+            Input::NodeShutDown { node } => self.node_shut_down(now, node),
+            Input::NodeRestarted { node } => self.lead.failover.restarted(node),
             Input::Report { node, report } => self.report(now, node, report),
         }
     }
@@ -288,7 +294,8 @@ impl Manager {
             let own = own.filter(|_| can);
             due = own.map(|due| self.blocked.map_or(due, |blocked| due.max(blocked.until)));
         }
-        [due, self.begins_at(), self.raft.deadline()].into_iter().flatten().min()
+        let evict = self.lead.failover.deadline();
+        [due, evict, self.begins_at(), self.raft.deadline()].into_iter().flatten().min()
     }
 
     /// Whether the cluster's first entry is committed.
@@ -318,7 +325,7 @@ impl Manager {
     /// How each node is, as far as this manager knows; a follower knows nothing.
     #[must_use]
     pub fn node_states(&self) -> Vec<(NodeId, NodeState)> {
-        self.committed.nodes().map(|node| (node.id, self.lead.nodes.state(node.id))).collect()
+        self.committed.nodes().map(|node| (node.id, self.node_state(node.id))).collect()
     }
 
     /// What changed last in it.

@@ -6,9 +6,11 @@ use super::tend::LOST_JOIN_AFTER;
 use super::write::LOSS_OF_QUORUM;
 use super::{Lead, Leads, Manager};
 use crate::base::id::{NodeId, RequestId};
-use crate::base::time::Now;
+use crate::base::time::{Now, Span, Time};
+use crate::logic::membership::SILENCE;
 use crate::logic::orchestrator::{self, Draft, ORPHAN_AFTER};
 use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::entry::{Change, Precondition};
 use crate::model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::object::{Meta, Object, ObjectId};
@@ -193,7 +195,68 @@ impl Manager {
         self.set_state(now, id, state);
     }
 
+    /// A node announced that it shuts down or leaves.
+    pub(super) fn node_shut_down(&mut self, now: Now, id: NodeId) {
+        if self.leads != Leads::No {
+            self.lead.failover.shut_down(now.mono, id);
+            self.lead.mesh.state_changed(&self.committed, id);
+            self.health(now, id, NodeState::Down);
+        }
+    }
+
+    /// A node's state as users and the mesh see it.
+    #[must_use]
+    pub fn node_state(&self, id: NodeId) -> NodeState {
+        if self.lead.failover.is_down(id) { NodeState::Down } else { self.lead.nodes.state(id) }
+    }
+
+    /// When the tasks of a node that is down will be replaced. `None` if they are not waiting.
+    #[must_use]
+    pub fn eviction_time(&self, id: NodeId) -> Option<Time> {
+        self.lead.failover.eviction_time(id)
+    }
+
+    /// The cluster's heartbeat setting.
+    pub(super) fn dispatcher(&self) -> Dispatcher {
+        let stored =
+            self.committed.resource_named(dispatcher::RESOURCE_KIND, dispatcher::RESOURCE_NAME);
+        stored.and_then(|it| Dispatcher::decode(&it.payload).ok()).unwrap_or_default()
+    }
+
+    /// Lets the orchestrator replace the tasks of nodes whose failover delay is over.
+    pub(super) fn evict_nodes(&mut self, now: Now) {
+        if self.lead.failover.deadline().is_none() {
+            return;
+        }
+        // A node has already been silent for `SILENCE` when it is marked down.
+        let delay = self.dispatcher().replace_after().0.saturating_sub(SILENCE.0);
+        self.lead.failover.set_delay(Span(delay));
+        for id in self.lead.failover.evict_due(now.mono) {
+            self.set_scheduling_state(now, id, NodeState::Down);
+        }
+    }
+
     fn set_state(&mut self, now: Now, id: NodeId, state: NodeState) {
+        let Lead { failover, mesh, .. } = &mut self.lead;
+        let was_down = failover.is_down(id);
+        match state {
+            NodeState::Ready => failover.ready(now.mono, id),
+            NodeState::Unknown => failover.unknown(id),
+            NodeState::Down => {
+                failover.retain(|other| other == id || self.committed.node(other).is_some());
+                failover.down(now.mono, id);
+            }
+        }
+        if was_down != failover.is_down(id) {
+            mesh.state_changed(&self.committed, id);
+        }
+        // The orchestrator leaves the tasks of an unknown node alone, until `evict_nodes` runs.
+        let waits = state == NodeState::Down && !failover.is_evicted(id);
+        self.set_scheduling_state(now, id, if waits { NodeState::Unknown } else { state });
+    }
+
+    /// Sets the state that the orchestrator and the scheduler see.
+    fn set_scheduling_state(&mut self, now: Now, id: NodeId, state: NodeState) {
         let patience = if self.never_came(id) { LOST_JOIN_AFTER } else { ORPHAN_AFTER };
         let lead = &mut self.lead;
         if state == NodeState::Down {
@@ -203,7 +266,6 @@ impl Manager {
         }
         if lead.nodes.state(id) != state {
             lead.nodes.set_state(id, state);
-            lead.mesh.state_changed(&self.committed, id);
             self.node_changed(id);
             self.look_at_spread(now);
         }

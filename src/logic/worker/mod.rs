@@ -203,6 +203,17 @@ impl Worker {
         self.fence
     }
 
+    /// This node's tasks with their current status, including those that no manager knows yet.
+    #[must_use]
+    pub fn tasks(&self) -> Vec<Arc<crate::model::task::Task>> {
+        let current = |machine: &Machine| {
+            let mut task = machine.task.as_ref().clone();
+            task.status = machine.status.clone();
+            Arc::new(task)
+        };
+        self.tasks.values().map(current).collect()
+    }
+
     fn assignments(&mut self, now: Now, assignments: Assignments, out: &mut Vec<Output>) {
         if !self.accepts(&assignments) {
             return;

@@ -6,6 +6,16 @@ use super::service::PortConfig;
 use super::{Driver, Labels, Version, engine};
 
 engine! {
+    /// `GET /skep/tasks`: the tasks of the daemon's own node. Docker does not have it.
+    LocalTasks {
+        always {
+            hostname: String,
+            /// The names of the tasks' services, by ID.
+            services: std::collections::BTreeMap<String, String>,
+            tasks: Vec<Task>,
+        }
+    }
+
     /// One task.
     Task {
         always {

@@ -86,7 +86,11 @@ fn messages() -> Vec<Message> {
         Message::Pong(301),
         Message::Forward(vec![9]),
         Message::Forwarded(vec![]),
-        Message::Present(Present { description: vec![3], advertise: ":2377".into() }),
+        Message::Present(Present {
+            description: vec![3],
+            advertise: ":2377".into(),
+            restarted: false,
+        }),
         Message::Part(vec![10]),
         Message::Ending,
         Message::Told(Told::States(vec![(NODE, NodeState::Down)])),
@@ -146,6 +150,26 @@ fn image_checks_have_golden_bytes() {
         assert_eq!(Message::decode(&frame).unwrap(), message);
     }
     expect_test::expect_file!["../../../tests/data/wire/peer-image-check-1.hex"].assert_eq(&text);
+}
+
+#[test]
+fn the_restart_flag_reaches_only_peers_at_level_2() {
+    let present = |restarted| {
+        Message::Present(Present { description: vec![3], advertise: ":2377".into(), restarted })
+    };
+    let mut text = String::new();
+    for level in [1, 2] {
+        let mut bytes = Vec::new();
+        present(true).encode_into(level, &mut bytes).unwrap();
+        let (frame, _) = wire::split(&bytes, limit(Kind::PEER_PRESENT)).unwrap();
+        assert_eq!(Message::decode(&frame).unwrap(), present(level == 2));
+        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+    }
+    expect_test::expect![[r#"
+        0f010100080000000103053a32333737
+        0f010101090000000103053a3233373701
+    "#]]
+    .assert_eq(&text);
 }
 
 #[test]

@@ -215,6 +215,14 @@ impl Engine for Twin {
         &self.facts
     }
 
+    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, Failure> {
+        self.view().map(Some)
+    }
+
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
+        Ok(self.view()?.tasks.clone())
+    }
+
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }

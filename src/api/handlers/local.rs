@@ -1,0 +1,47 @@
+//! The tasks of this node, which are available without a quorum.
+
+use std::sync::Arc;
+
+use crate::api::convert;
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::lookup::{Candidate, find};
+use crate::api::respond::Reply;
+use crate::daemon::handle::{Failure, SwarmState, View};
+use crate::model::engine::task::LocalTasks;
+use crate::model::task::Task;
+
+/// `GET /skep/tasks`.
+pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    let view = view(engine)?;
+    let service = |task: &Arc<Task>| (task.service.to_string(), task.service_name.to_string());
+    Ok(Reply::json(&LocalTasks {
+        hostname: engine.facts().description.hostname.clone(),
+        services: view.tasks.iter().map(service).collect(),
+        tasks: view.tasks.iter().map(|task| convert::task::task(task, &view)).collect(),
+    }))
+}
+
+/// A view that contains only this node's ID and tasks.
+pub(super) fn view(engine: &dyn Engine) -> Result<View, Failure> {
+    match engine.swarm() {
+        SwarmState::Active { node, .. } => {
+            Ok(View { node: Some(node), tasks: engine.local_tasks()?, ..View::default() })
+        }
+        SwarmState::Inactive => Err(Failure::NotInSwarm),
+        SwarmState::Locked => Err(Failure::Locked),
+    }
+}
+
+/// The newest task of the service that `typed` names, by ID, name or a unique prefix of the ID.
+pub(super) fn task_of_service<'a>(tasks: &'a [Arc<Task>], typed: &str) -> Option<&'a Task> {
+    let mut newest: Vec<&Task> = tasks.iter().map(Arc::as_ref).collect();
+    newest.sort_by_key(|task| (task.service, std::cmp::Reverse(task.meta.created)));
+    newest.dedup_by_key(|task| task.service);
+    let candidates = newest.into_iter().map(|task| Candidate {
+        id: task.service.to_string(),
+        name: task.service_name.to_string(),
+        object: task,
+    });
+    find("service", typed, candidates).ok()
+}
