@@ -54,7 +54,22 @@ impl Manager {
         if self.lead.flight.wait_too(request) {
             return;
         }
-        let asked = match command {
+        match self.execute(now, request, command, out) {
+            Ok(None) => {}
+            Ok(Some(reply)) => out.push(Output::Reply { request, reply: Ok(reply) }),
+            Err(error) => out.push(Output::Reply { request, reply: Err(error) }),
+        }
+    }
+
+    /// Validates a write against the planned store, and proposes it.
+    fn execute(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        command: Command,
+        out: &mut Vec<Output>,
+    ) -> Asked {
+        match command {
             Command::CreateService { spec } => self.create_service(now, request, *spec),
             Command::UpdateService { id, version, spec } => {
                 self.update_service(now, request, id, version, spec.map(|spec| *spec))
@@ -94,11 +109,6 @@ impl Manager {
             Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
             Command::ReleaseVolume(name) => self.release_volume(now, request, &name),
             Command::Read => Ok(None),
-        };
-        match asked {
-            Ok(None) => {}
-            Ok(Some(reply)) => out.push(Output::Reply { request, reply: Ok(reply) }),
-            Err(error) => out.push(Output::Reply { request, reply: Err(error) }),
         }
     }
 

@@ -390,25 +390,11 @@ impl Lab {
                     self.tell(which, TaskState::Complete, false);
                 }
             }
-            "prepare" => {
-                let states = self.states.clone();
-                let store = self.store.clone();
-                let which = |_, task: &Task| {
-                    let mut slot = store.tasks().filter(|it| it.slot == task.slot);
-                    let succeeds = slot.any(|it| it.is_active() && it.desired > TaskState::Ready);
-                    let new = succeeds && task.status.state == TaskState::Assigned;
-                    new && task.desired == TaskState::Ready && hears(&states, task)
-                };
-                self.tell(which, TaskState::Ready, false);
-            }
+            "prepare" => self.prepare(),
             "claim" => self.claim(rest),
             "release" => self.release(rest),
             "has" => self.report_volume(rest),
-            "level" => {
-                let mut cluster = self.store.cluster().unwrap().as_ref().clone();
-                cluster.feature_level = rest.parse().unwrap();
-                self.put(Object::Cluster(Box::new(cluster)));
-            }
+            "level" => self.set_level(rest.parse().unwrap()),
             "stop" => {
                 let states = self.states.clone();
                 let which = |_, task: &Task| stops(task) && hears(&states, task);
@@ -421,6 +407,24 @@ impl Lab {
             _ => panic!("unknown command {command:?}"),
         }
         self.look();
+    }
+
+    /// The workers report the successors in an update as prepared.
+    fn prepare(&mut self) {
+        let (states, store) = (self.states.clone(), self.store.clone());
+        let which = |_, task: &Task| {
+            let mut slot = store.tasks().filter(|it| it.slot == task.slot);
+            let succeeds = slot.any(|it| it.is_active() && it.desired > TaskState::Ready);
+            let new = succeeds && task.status.state == TaskState::Assigned;
+            new && task.desired == TaskState::Ready && hears(&states, task)
+        };
+        self.tell(which, TaskState::Ready, false);
+    }
+
+    fn set_level(&mut self, feature_level: u32) {
+        let mut cluster = self.store.cluster().unwrap().as_ref().clone();
+        cluster.feature_level = feature_level;
+        self.put(Object::Cluster(Box::new(cluster)));
     }
 
     /// `3 failed running`: task 3 failed and its successor runs; one more for each word.

@@ -97,10 +97,11 @@ pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: 
     }
     current.finish_slots(draft, config, wake);
     current.admit_parked(draft, config, wake);
-    // A slot that never ran and still has no node does not keep the update open.
     let blocked = current.parked.keys().any(|key| outdated.contains_key(key));
     current.replace_slots(draft, config, outdated);
-    if current.active.is_empty() && !blocked {
+    // A slot without an old task and without a node keeps the update open only if all are like that.
+    let untested = !current.parked.is_empty() && current.parked.len() == draft.slots().held.len();
+    if current.active.is_empty() && !blocked && !untested {
         let watch = if config.delay >= config.monitor {
             config.delay + WATCH_AFTER_DELAY
         } else {
