@@ -118,14 +118,14 @@ fn cluster_line(volume: &ClusterVolume) -> Row {
 
 fn release(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     let name = &args.volume;
-    let claimed = Filters::default().with("claimed", "true").on("/skep/volumes")?;
-    let found: ClusterVolumeList = ctx.client.get(&claimed)?;
-    let copies = found.volumes.iter().filter(|volume| volume.name == *name);
-    // If some claims are on unavailable nodes, the manager releases only those.
-    let (unavailable, others): (Vec<_>, Vec<_>) =
-        copies.partition(|copy| matches!(copy.node_state.as_str(), "down" | "drained" | "removed"));
-    let copies = if unavailable.is_empty() { others } else { unavailable };
-    let nodes: Vec<_> = copies.iter().map(|copy| copy.node_name.as_str()).collect();
+    let found: ClusterVolumeList = ctx.client.get("/skep/volumes")?;
+    let copies = || found.volumes.iter().filter(|volume| volume.name == *name);
+    let unavailable =
+        |copy: &ClusterVolume| matches!(copy.node_state.as_str(), "down" | "drained" | "removed");
+    // If some claims are on unavailable nodes, the manager keeps the others.
+    let keeps_others = copies().any(|copy| copy.claimed && unavailable(copy));
+    let copies = copies().filter(|copy| unavailable(copy) || (copy.claimed && !keeps_others));
+    let nodes: Vec<_> = copies.map(|copy| copy.node_name.as_str()).collect();
     if nodes.is_empty() {
         return Err(plain(format!(
             "no service has claimed a volume {name:?}: 'skep volume ls --cluster' lists the claims"

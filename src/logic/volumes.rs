@@ -69,7 +69,13 @@ impl NamedMount<'_> {
     pub fn pins(&self, mode: Mode) -> bool {
         self.scope(mode) == Scope::Slot
             && !self.has_label(LABEL_PINNED, "false")
-            && volume::is_node_local(&self.mount.driver_options)
+            && self.is_node_local()
+    }
+
+    /// Whether the mount's own driver options keep the data on the node.
+    #[must_use]
+    pub fn is_node_local(&self) -> bool {
+        volume::is_node_local(&self.mount.driver_options)
     }
 
     /// Whether each slot has a volume of its own.

@@ -1,5 +1,7 @@
 //! Named volumes as the cluster knows them: their options, and the nodes that hold their data.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::service::Labels;
@@ -55,6 +57,8 @@ pub struct VolumeRecord {
     /// At most one for each service name, oldest first. They name different nodes only where
     /// constraints placed the services apart.
     pub claims: Vec<Claim>,
+    /// Nodes whose copy the user has given up. It no longer attracts or holds up tasks.
+    pub released: BTreeSet<NodeId>,
 }
 
 /// One service keeps its data in the volume on one node.
@@ -103,7 +107,7 @@ mod tests {
             provisional,
         };
         let claims = vec![claim("db", None), claim("backup", Some(TaskId::new(7)))];
-        let record = VolumeRecord { claims };
+        let record = VolumeRecord { claims, released: [NodeId::new(3)].into() };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../tests/data/wire/volume-record-1.hex"]

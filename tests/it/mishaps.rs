@@ -272,7 +272,8 @@ fn a_damaged_list_of_volumes_loses_no_volume() {
         std::fs::write(&list, damaged).expect("write");
         let said = node.fails(&["volume", "rm", "data"]);
         assert!(said.err.contains(list.to_str().expect("path")), "{said:?}");
-        node.ok(&["volume", "prune", "-f", "-a"]);
+        let said = node.fails(&["volume", "prune", "-f", "-a"]);
+        assert!(said.err.contains(list.to_str().expect("path")), "{said:?}");
         assert_eq!(node.ok(&["volume", "ls", "-q"]), "data");
     }
     std::fs::write(&list, bytes).expect("write");

@@ -105,7 +105,7 @@ fn fall_back(
             Ok(Some(format!("The service keeps its current image {current}. {remedy}")))
         }
         Fallback::Refuse => Err(format!(
-            "the service was not updated: the registry did not resolve {wanted}, and this node's \
+            "the service was not updated: the registry did not resolve {wanted}, and a node's \
              copy may be older than the current image {current}. {remedy}"
         )),
         Fallback::PinLocal => Ok(store.local_distribution(wanted).map(|pulled| {
@@ -137,7 +137,7 @@ fn choose(
         Fallback::PinLocal
     } else if same_tag {
         Fallback::KeepCurrent
-    } else if local.is_some_and(|local| running.is_none_or(|running| running.id != local.id)) {
+    } else if local.is_none_or(|local| running.is_none_or(|running| running.id != local.id)) {
         Fallback::Refuse
     } else {
         Fallback::PinLocal
@@ -235,7 +235,7 @@ mod tests {
             ("app:latest", pinned, Some(&new), None, Refuse),
             ("app:latest", pinned, Some(&running), Some(&running), PinLocal),
             ("app:latest", pinned, Some(&new), Some(&running), PinLocal),
-            ("app:typo", pinned, None, Some(&running), PinLocal),
+            ("app:latest", pinned, None, Some(&running), Refuse),
             ("other:2", pinned, Some(&old), Some(&running), PinLocal),
             ("app:latest", "app", Some(&old), Some(&old), Unpinned),
             ("app:1", "app:2", Some(&old), Some(&running), PinLocal),

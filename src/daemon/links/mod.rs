@@ -200,6 +200,8 @@ struct Shared {
     /// Processes that run for users of other managers, and those that have no user any more.
     execs_served: AtomicUsize,
     execs_left: AtomicUsize,
+    /// Limits the volume queries that are served at once.
+    volume_queries: smol::lock::Semaphore,
 }
 
 /// What the thread is made with.
@@ -284,6 +286,7 @@ impl Links {
             logs_served: AtomicUsize::new(0),
             execs_served: AtomicUsize::new(0),
             execs_left: AtomicUsize::new(0),
+            volume_queries: smol::lock::Semaphore::new(volumes::SERVED_MAX),
         });
         let (orders, queue) = async_channel::bounded(ORDERS_MAX);
         let own = Arc::clone(&shared);

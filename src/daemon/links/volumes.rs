@@ -14,6 +14,9 @@ use crate::host::peers::{ANSWER_MAX, Accepted, ConnectionError, DialError};
 use crate::logic::volume_usage;
 use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
 
+/// The most queries that a manager serves at once. It refuses further ones as busy.
+pub(super) const SERVED_MAX: usize = 8;
+
 /// A worker's request for those of `names` that services refer to.
 #[derive(Debug)]
 pub(in crate::daemon) struct VolumeQuery {
@@ -53,12 +56,17 @@ async fn request(shared: &Shared, names: BTreeSet<String>) -> Result<BTreeSet<St
     }
 }
 
-/// Responds with a subset of the names in the request, so the worker learns no other name.
+/// Responds with a subset of the names in the request. A worker can thus confirm a name that it
+/// guesses, but cannot list names.
 pub(super) async fn serve(
     shared: &Shared,
     accepted: Accepted,
     node: NodeId,
 ) -> Result<(), ConnectionError> {
+    let Some(_permit) = shared.volume_queries.try_acquire() else {
+        accepted.refuse(Refusal::Busy("it is serving other volume queries".to_owned())).await;
+        return Ok(());
+    };
     let mut welcomed = accepted.welcome().await?;
     let Message::VolumeNames(names) = welcomed.question().await? else { return Ok(()) };
     let (answer, read) = sync_channel(1);

@@ -352,7 +352,8 @@ impl Manager {
             lead.waiting.remove(&id);
             let before = blocked.then(|| lead.memories.get(&id).cloned().unwrap_or_default());
             let mut draft = Draft::new(&lead.planned, &lead.nodes, &mut self.rng, now)
-                .with_last_heard(&lead.heard);
+                .with_last_heard(&lead.heard)
+                .with_deferred(&lead.deferred_descriptions);
             if let Some(service) = lead.planned.service(id) {
                 let memory = lead.memories.entry(id).or_default();
                 let looked = orchestrator::reconcile(&mut draft, service, memory);

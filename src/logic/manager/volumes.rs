@@ -6,23 +6,18 @@ use super::io::CommandError;
 use crate::base::id::RequestId;
 use crate::base::time::Now;
 use crate::logic::orchestrator::{self, Draft};
-use crate::model::entry::{Change, Precondition};
-use crate::model::object::{Object, ObjectId};
-use crate::model::volume::RESOURCE_KIND;
+use crate::model::entry::Change;
+use crate::model::object::Object;
 
 impl Manager {
     pub(super) fn release_volume(&mut self, now: Now, request: RequestId, name: &str) -> Asked {
         let lead = &self.lead;
-        let record = lead.planned.resource_named(RESOURCE_KIND, name).ok_or_else(|| {
-            CommandError::NotFound(format!(
-                "no service has claimed volume {name:?}: see 'skep volume ls --cluster'"
-            ))
-        })?;
-        let current = Precondition::Version(ObjectId::Resource(record.id), record.meta.version);
-        let mut draft = Draft::new(&lead.planned, &lead.nodes, &mut self.rng, now);
-        orchestrator::release_volume(&mut draft, name).map_err(CommandError::Conflict)?;
+        let mut draft = Draft::new(&lead.planned, &lead.nodes, &mut self.rng, now)
+            .with_deferred(&lead.deferred_descriptions);
+        orchestrator::release_volume(&mut draft, name, |node| lead.failover.is_down(node))
+            .map_err(CommandError::Conflict)?;
         let changes = draft.into_changes();
-        self.write_asked(now, request, vec![current], changes)?;
+        self.write_asked(now, request, Vec::new(), changes)?;
         Ok(None)
     }
 

@@ -15,12 +15,13 @@ use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::scheduler::{Nodes, Overlay};
 use crate::logic::store::Store;
 use crate::model::entry::Change;
-use crate::model::node::{Node, NodeState};
+use crate::model::node::{Node, NodeDescription, NodeState};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::resource::Resource;
+use crate::model::schema::BASE_LEVEL;
 use crate::model::service::{Labels, Mode, Service};
 use crate::model::task::{Task, TaskState, TaskStatus};
-use crate::model::volume::{self, VolumeRecord};
+use crate::model::volume::{self, NodeVolume, VolumeRecord};
 
 /// One place for a task of a service: a slot number, or a node in a global service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +48,7 @@ pub struct Draft<'a> {
     pub(super) now: Now,
     table: &'a Nodes,
     last_heard: Option<&'a BTreeMap<NodeId, Time>>,
+    deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
     rng: &'a mut Rng,
     /// Index of the entry that the draft becomes.
     pub(super) index: u64,
@@ -69,6 +71,7 @@ impl<'a> Draft<'a> {
             now,
             table: nodes,
             last_heard: None,
+            deferred: None,
             rng,
             index: store.index() + 1,
             tasks: BTreeMap::new(),
@@ -86,6 +89,25 @@ impl<'a> Draft<'a> {
     pub const fn with_last_heard(mut self, last_heard: &'a BTreeMap<NodeId, Time>) -> Self {
         self.last_heard = Some(last_heard);
         self
+    }
+
+    /// Node descriptions that the store cannot hold in full during the rollback window.
+    #[must_use]
+    pub const fn with_deferred(mut self, deferred: &'a BTreeMap<NodeId, NodeDescription>) -> Self {
+        self.deferred = Some(deferred);
+        self
+    }
+
+    /// The node's entry for a named volume, if it reports one.
+    pub(super) fn reported_volume(&self, node: NodeId, name: &str) -> Option<&'a NodeVolume> {
+        let deferred = self.deferred.and_then(|all| all.get(&node));
+        let description = deferred.or(self.store.node(node).map(|node| &node.description))?;
+        description.volumes.iter().flatten().find(|volume| volume.name == name)
+    }
+
+    /// Whether managers of the first release may still lead the cluster.
+    pub(super) fn is_in_rollback_window(&self) -> bool {
+        self.store.cluster().is_some_and(|cluster| cluster.feature_level <= BASE_LEVEL)
     }
 
     pub(super) fn last_heard(&self, node: NodeId) -> Option<Time> {
@@ -359,7 +381,7 @@ impl<'a> Draft<'a> {
 
 fn volume_change(store: &Store, rng: &mut Rng, name: String, new: &VolumeRecord) -> Option<Change> {
     let stored = store.resource_named(volume::RESOURCE_KIND, &name);
-    if new.claims.is_empty() {
+    if *new == VolumeRecord::default() {
         return stored.map(|it| Change::Remove(ObjectId::Resource(it.id)));
     }
     // The number of claims and the length of their names are bounded, so the record fits.

@@ -3,11 +3,14 @@
 //! A node that is down keeps its task, unless that is outdated: it has nowhere else to go, and may
 //! still run when the node is back.
 
+use std::sync::Arc;
+
 use super::draft::{Draft, SlotKey};
 use super::{nodes, restart};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
 use crate::model::node::{Availability, Node, NodeState};
+use crate::model::service::TaskSpec;
 use crate::model::task::{Task, TaskState};
 
 /// One task on each eligible node; on others none is wanted.
@@ -18,7 +21,7 @@ pub(super) fn spread(draft: &mut Draft<'_>) {
     let task = probe(draft);
     for node in nodes {
         let key = SlotKey::Node(node);
-        let eligible = draft.nodes().eligible(node, &task.spec);
+        let eligible = is_eligible(draft, node, &task.spec);
         let open = draft.nodes().is_active(node);
         let down = draft.state(node) == NodeState::Down;
         match (eligible, slots.held.get(&key)) {
@@ -62,9 +65,24 @@ fn is_drained(draft: &Draft<'_>, node: NodeId) -> bool {
 /// Nodes on which the service may get a new task; a paused one only keeps what it has.
 pub(super) fn open_nodes(draft: &mut Draft<'_>) -> Vec<NodeId> {
     let task = probe(draft);
-    let nodes = draft.nodes();
-    let fits = |node: &NodeId| nodes.eligible(*node, &task.spec) && nodes.is_active(*node);
-    nodes.ids().filter(fits).collect()
+    let mut nodes: Vec<NodeId> = draft.nodes().ids().collect();
+    nodes.retain(|node| is_eligible(draft, *node, &task.spec) && draft.nodes().is_active(*node));
+    nodes
+}
+
+/// Whether the service is to have a task on the node. An image that lacks the node's platform does not
+/// remove a running task: it is a failed update, whose new task waits and says why.
+fn is_eligible(draft: &mut Draft<'_>, node: NodeId, spec: &TaskSpec) -> bool {
+    if draft.nodes().eligible(node, spec) {
+        return true;
+    }
+    let runs = |task: &Arc<Task>| task.is_active() && task.status.state == TaskState::Running;
+    if !draft.store.tasks_of_global(draft.service().id, node).any(runs) {
+        return false;
+    }
+    let mut any_platform = spec.clone();
+    any_platform.placement.platforms.clear();
+    draft.nodes().eligible(node, &any_platform)
 }
 
 /// A task of the service that is never written: what the eligibility of a node depends on is in

@@ -11,13 +11,19 @@ use super::draft::Draft;
 use super::{update, volumes};
 use crate::base::id::TaskId;
 use crate::logic::store::Store;
+use crate::logic::volumes::exclusive_volume;
 use crate::model::node::NodeState;
 use crate::model::task::{Task, TaskState};
 
 /// Whether an update keeps this outdated task until its successor is prepared.
 pub(super) fn is_serving(draft: &Draft<'_>, task: &Task) -> bool {
+    // A leader of the first release would start the successor beside it, on the same volume.
+    let unsafe_to_keep = draft.is_in_rollback_window()
+        && exclusive_volume(&task.spec, draft.service().spec.mode).is_some()
+        && draft.is_outdated(task);
     task.is_active()
         && task.status.state >= TaskState::Starting
+        && !unsafe_to_keep
         && (!draft.is_lost(task) || volumes::is_on_claimed_node(draft, task))
 }
 
@@ -49,9 +55,10 @@ pub(super) fn discard_successors(draft: &mut Draft<'_>) {
     for ids in slots.held.values().filter(|ids| ids.len() > 1) {
         for id in ids {
             let unneeded = |task: &Task| {
+                let superseded = task.desired < TaskState::Running && draft.is_outdated(task);
+                let halted = paused && task.status.state < TaskState::Running;
                 task.is_active()
-                    && task.desired < TaskState::Running
-                    && (paused || draft.is_outdated(task))
+                    && (superseded || (halted && !draft.is_outdated(task)))
                     && !predecessors(draft, ids, task).is_empty()
             };
             if draft.task(*id).is_some_and(unneeded) {

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use super::Memory;
 use super::draft::{Draft, SlotKey, fulfils};
-use super::{handover, restart, volumes};
+use super::{handover, restart, update, volumes};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Time};
 use crate::logic::scheduler;
@@ -266,7 +266,11 @@ fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: 
     // Where the data is on the lost node, the task that runs there is the best one to have.
     let pinned = |it: &Held| draft.task(it.id).is_some_and(|it| handover::is_serving(draft, it));
     let pinned = lost().rfind(|it| pinned(it)).map(|it| it.id);
-    for it in lost().filter(|it| it.outdated && Some(it.id) != pinned) {
+    // The same goes for the last one that works, while the new spec is known to fail.
+    let paused = update::is_paused(draft.service());
+    let kept =
+        pinned.or(lost().rfind(|it| paused && it.state == TaskState::Running).map(|it| it.id));
+    for it in lost().filter(|it| it.outdated && Some(it.id) != kept) {
         // On its return a new one is wanted in any case.
         draft.want(it.id, TaskState::Shutdown);
     }
@@ -280,7 +284,7 @@ fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: 
     }
     // The last one that runs there stays, in case it comes back soon.
     let stay = lost().rfind(|it| it.state >= TaskState::Starting && !it.outdated);
-    let stay = pinned.or(stay.map(|it| it.id));
+    let stay = kept.or(stay.map(|it| it.id));
     for it in lost().filter(|it| Some(it.id) != stay) {
         draft.want(it.id, TaskState::Shutdown);
     }

@@ -10,7 +10,7 @@
 //! node a active|pause|drain|small (memory)|gpu|tty|label (disk=ssd)|ready|unknown|down|gone|orphan
 //! service replicas=2 image=i mode=global condition=none|on-failure delay=5 attempts=3 window=60
 //!         parallelism=1 wait=5 monitor=5 action=pause|continue|rollback ratio=50 (%) order=start-first
-//!         back=pause|continue (action of a rollback) constraint=a==b max=1 memory=N gpu=N device=PATH port=N (of the node)
+//!         back=pause|continue (action of a rollback) constraint=a==b max=1 arch=A memory=N gpu=N device=PATH port=N (of the node)
 //!         volume=NAME[:ro|:unpinned|:shareable|:nfs][,NAME…]
 //!         job=2/5 (at once/in all) mode=global-job disconnect=stop network=N|none
 //! adopt N failed running (task N failed and its successor, made by its worker, runs)
@@ -533,5 +533,5 @@ macro_rules! scripts {
 
 scripts! {
     adoption, attempts, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollout, scale, update_health,
-    update_nodes, handover, unplaced, volumes, volumes_scale, volumes_shared
+    update_nodes, handover, unplaced, update_failed, volumes, volumes_scale, volumes_shared
 }

@@ -288,7 +288,7 @@ impl Update {
             }
             self.taken.insert(key);
             // The restart policy or a lost node may have given the slot a current task already.
-            let current = |task: &&Task| !draft.is_outdated(task);
+            let current = |task: &&Task| !draft.is_outdated(task) && !draft.is_lost(task);
             let existing = wanted().rfind(current).map(|task| task.id);
             stop_unless_serving(draft, &ids);
             let task = existing.unwrap_or_else(|| draft.create(key, TaskState::Ready, Span::ZERO));

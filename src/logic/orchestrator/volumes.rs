@@ -17,10 +17,9 @@ use crate::base::time::Span;
 use crate::logic::volumes::{NamedMount, named_mounts};
 use crate::model::name::Name;
 use crate::model::node::{Availability, Node, NodeState};
-use crate::model::schema::BASE_LEVEL;
 use crate::model::service::{Mode, Service};
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::{CLAIMS_MAX, Claim, NODE_VOLUMES_MAX, NodeVolume};
+use crate::model::volume::{CLAIMS_MAX, Claim, NODE_VOLUMES_MAX};
 
 /// The nodes that have a volume which a task needs. The task may run only on one of them.
 #[derive(Debug)]
@@ -74,7 +73,7 @@ pub(super) fn locate(draft: &Draft<'_>, task: &Task) -> Result<Option<Location>,
     let mut found: Option<Location> = None;
     for mount in named_mounts(&task.spec).filter(|mount| mount.pins(mode)) {
         let volume = mount.name_for(task);
-        let next = Location { nodes: holders(draft, &volume, task), volume };
+        let next = Location { nodes: holders(draft, &mount, &volume, task)?, volume };
         match &mut found {
             _ if next.nodes.is_empty() => {}
             None => found = Some(next),
@@ -110,36 +109,47 @@ impl Location {
     }
 
     fn describe(&self, draft: &Draft<'_>) -> String {
-        let id = self.nodes[0];
-        let recorded = || {
-            let mut claims = draft.volume(&self.volume).claims.into_iter();
-            claims.find(|claim| claim.node == id).map(|claim| claim.node_name)
-        };
-        let name = draft.store.node(id).map(|node| node.display_name()).or_else(recorded);
-        format!("volume {:?} is on {}", self.volume, name.unwrap_or_default())
+        let name = node_name(draft, self.nodes[0], &self.volume);
+        format!("volume {:?} is on {name}", self.volume)
     }
 }
 
-/// Drops the claims on a volume that the user gives up: those on unavailable nodes if there are
-/// any, and otherwise those that no task uses.
+/// Gives up copies of a volume at the user's request: the claimed ones on unavailable nodes if there
+/// are any, and otherwise those that no task uses. Unclaimed copies on unavailable nodes go with
+/// them. `is_down` also covers nodes whose tasks are not being replaced yet.
 ///
 /// # Errors
-/// The text for the user, if a task uses every claim.
-pub fn release(draft: &mut Draft<'_>, name: &str) -> Result<(), String> {
+/// The text for the user, if there is nothing to give up.
+pub fn release(
+    draft: &mut Draft<'_>,
+    name: &str,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Result<(), String> {
     let mut record = draft.volume(name);
-    let before = record.claims.clone();
-    record.claims.retain(|claim| is_available(draft, claim.node));
-    if record.claims == before {
-        record.claims.retain(|claim| users(draft, name, claim).any(Task::is_wanted));
+    let unavailable = |node: &NodeId| is_down(*node) || !is_available(draft, *node);
+    let claimed = || record.claims.iter().map(|claim| claim.node);
+    let mut nodes: BTreeSet<NodeId> = claimed().filter(unavailable).collect();
+    if nodes.is_empty() {
+        let in_use = |claim: &&Claim| users(draft, name, claim).any(Task::is_wanted);
+        let used: Vec<&Claim> = record.claims.iter().filter(in_use).collect();
+        nodes.extend(claimed().filter(|node| used.iter().all(|claim| claim.node != *node)));
+        if let (true, Some(Claim { service, node_name, .. })) = (nodes.is_empty(), used.first()) {
+            return Err(format!(
+                "volume {name:?} is in use by service {service} on {node_name}: drain that node \
+                 or scale the service to zero first"
+            ));
+        }
     }
-    if let Some(Claim { service, node_name, .. }) = before.first()
-        && record.claims == before
-    {
+    nodes.extend(copies(draft, name).filter(unavailable));
+    if nodes.is_empty() {
         return Err(format!(
-            "volume {name:?} is in use by service {service} on {node_name}: drain that node or \
-             scale the service to zero first"
+            "volume {name:?} has no claim, and no copy on an unavailable node: see 'skep volume \
+             ls --cluster'"
         ));
     }
+    record.claims.retain(|claim| !nodes.contains(&claim.node));
+    record.released.extend(nodes);
+    record.released.retain(|node| draft.store.node(*node).is_some());
     draft.set_volume(name, record);
     Ok(())
 }
@@ -153,14 +163,15 @@ pub fn drop_obsolete_claims(draft: &mut Draft<'_>, node: &Node) {
             let mut mounts = specs.flat_map(|spec| named_mounts(&spec.task));
             mounts.any(|mount| mount.name == name || mount.name.contains("{{"))
         };
-        let count = record.claims.len();
+        let before = record.clone();
+        record.released.retain(|id| *id != node.id || !lacks(node, &name));
         record.claims.retain(|claim| {
             claim.node != node.id
                 || !lacks(node, &name)
                 || claimant(draft, claim).is_some_and(may_mount)
                 || users(draft, &name, claim).next().is_some()
         });
-        if record.claims.len() < count {
+        if record != before {
             draft.set_volume(&name, record);
         }
     }
@@ -197,6 +208,7 @@ fn put_claim(draft: &mut Draft<'_>, name: &str, task: &Task) {
         let Some(unused) = unused else { return };
         record.claims.remove(unused);
     }
+    record.released.remove(&node.id);
     let provisional = (task.status.state < TaskState::Starting).then_some(task.id);
     record.claims.push(Claim {
         service,
@@ -241,10 +253,13 @@ fn follow_tasks(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], name: &str)
     };
     let writers: Vec<Task> =
         ids.iter().filter_map(|id| draft.task(*id)).filter(writes).cloned().collect();
-    let reachable = writers.iter().filter(|task| !draft.is_lost(task));
+    let released = draft.volume(name).released;
+    let given_up = |node: NodeId| draft.state(node) != NodeState::Ready && released.contains(&node);
+    let reachable =
+        writers.iter().filter(|it| !draft.is_lost(it) && !it.node.is_some_and(given_up));
     let Some(first) = reachable.max_by_key(|task| task.status.state) else { return };
     // During the rollback window the older release may have moved the task, with its data since.
-    let may_be_stale = draft.store.cluster().is_some_and(|it| it.feature_level <= BASE_LEVEL);
+    let may_be_stale = draft.is_in_rollback_window();
     let is_current =
         |claim: &Claim| !may_be_stale || writers.iter().any(|task| task.node == Some(claim.node));
     if !own_claim(draft, name, first).is_some_and(|claim| is_current(&claim)) {
@@ -259,30 +274,60 @@ fn follow_tasks(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], name: &str)
 }
 
 /// The nodes on which the task finds the volume's data. Empty if it may start with a new volume.
-fn holders(draft: &Draft<'_>, name: &str, task: &Task) -> Vec<NodeId> {
+fn holders(
+    draft: &Draft<'_>,
+    mount: &NamedMount<'_>,
+    name: &str,
+    task: &Task,
+) -> Result<Vec<NodeId>, String> {
     if let Some(claim) = own_claim(draft, name, task) {
-        return vec![claim.node];
+        return Ok(vec![claim.node]);
     }
     // Constraints place services that share a name apart.
     let constraints = &task.spec.placement.constraints;
     let allowed = |id: &NodeId| {
         draft.store.node(*id).map_or(constraints.is_empty(), |node| fulfils(node, constraints))
     };
-    let claimed = draft.volume(name).claims.into_iter().map(|claim| claim.node);
+    let record = draft.volume(name);
+    let claimed = record.claims.iter().map(|claim| claim.node);
     if let Some(node) = claimed.filter(allowed).find(|node| !is_remote(draft, *node, name)) {
-        return vec![node];
+        return Ok(vec![node]);
     }
-    // An unclaimed volume on an unavailable node may have been released. A remote one has to be
-    // defined on the task's node, or the task would get an empty local volume of that name.
-    let reported = draft.store.nodes().filter(|node| {
-        listed(node, name).is_some_and(|volume| !volume.local || is_available(draft, node.id))
-    });
-    let nodes = reported.map(|node| node.id).chain(reader_nodes(draft, name, task));
-    let mut nodes: Vec<NodeId> = nodes.filter(allowed).collect();
-    if nodes.iter().any(|node| is_remote(draft, *node, name)) {
-        nodes.retain(|node| is_remote(draft, *node, name));
+    // A remote volume has to be defined on the task's node, or the task gets an empty local one.
+    let (remote, mut local): (Vec<_>, Vec<_>) =
+        copies(draft, name).filter(allowed).partition(|node| is_remote(draft, *node, name));
+    match (remote.first(), local.first()) {
+        (Some(remote), Some(local)) => {
+            let [remote, local] = [remote, local].map(|node| node_name(draft, *node, name));
+            return Err(format!(
+                "volume {name:?} is local on {local}, but remote or a tmpfs on {remote}: remove \
+                 one of them, or add a constraint"
+            ));
+        }
+        (Some(_), None) => return Ok(remote),
+        (None, _) => {}
     }
-    nodes
+    // A reader fails over. A writer waits rather than start without data that exists.
+    local.retain(|node| mount.is_writable() || is_available(draft, *node));
+    let readers = reader_nodes(draft, name, task).into_iter().filter(allowed);
+    local.extend(readers.filter(|node| !record.released.contains(node)));
+    Ok(local)
+}
+
+/// The nodes that report a copy of the volume which the user has not given up.
+fn copies<'a>(draft: &'a Draft<'_>, name: &'a str) -> impl Iterator<Item = NodeId> {
+    let released = draft.volume(name).released;
+    let nodes = draft.store.nodes().map(|node| node.id);
+    nodes.filter(move |id| draft.reported_volume(*id, name).is_some() && !released.contains(id))
+}
+
+/// The node's name, also after the node was removed if it has a claim on the volume.
+fn node_name(draft: &Draft<'_>, id: NodeId, volume: &str) -> String {
+    let recorded = || {
+        let mut claims = draft.volume(volume).claims.into_iter();
+        claims.find(|claim| claim.node == id).map(|claim| claim.node_name)
+    };
+    draft.store.node(id).map(|node| node.display_name()).or_else(recorded).unwrap_or_default()
 }
 
 /// Nodes on which other services read the volume. Readers make no claims.
@@ -322,17 +367,13 @@ fn is_available(draft: &Draft<'_>, id: NodeId) -> bool {
         && draft.store.node(id).is_some_and(|node| node.spec.availability != Availability::Drain)
 }
 
-fn listed<'a>(node: &'a Node, name: &str) -> Option<&'a NodeVolume> {
-    node.description.volumes.iter().flatten().find(|volume| volume.name == name)
-}
-
 /// The node reports that the volume's data is not on its disk.
 fn is_remote(draft: &Draft<'_>, id: NodeId, name: &str) -> bool {
-    draft.store.node(id).and_then(|node| listed(node, name)).is_some_and(|volume| !volume.local)
+    draft.reported_volume(id, name).is_some_and(|volume| !volume.local)
 }
 
 /// The node's complete report does not list the volume.
 fn lacks(node: &Node, name: &str) -> bool {
-    let complete = node.description.volumes.as_ref().is_some_and(|it| it.len() < NODE_VOLUMES_MAX);
-    complete && listed(node, name).is_none()
+    let complete = node.description.volumes.as_ref().filter(|all| all.len() < NODE_VOLUMES_MAX);
+    complete.is_some_and(|all| all.iter().all(|volume| volume.name != name))
 }

@@ -22,6 +22,7 @@ use crate::base::id::{ServiceId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::manager::io::Adopted;
 use crate::logic::orchestrator::{BACKOFF_MAX, is_early_end};
+use crate::logic::volumes::named_mounts;
 use crate::model::object::Meta;
 use crate::model::service::{RestartCondition, RestartPolicy};
 use crate::model::task::{Task, TaskState, TaskStatus};
@@ -73,6 +74,8 @@ impl Chain {
 struct Slot {
     /// One may run, or still does.
     busy: bool,
+    /// An earlier task of the slot has ended on this node.
+    had_task: bool,
     /// One waits until the manager lets it run.
     ready: Option<TaskId>,
     /// The newest that has ended and is still wanted.
@@ -112,6 +115,7 @@ impl Worker {
         let Some(from) = self.session.autonomous_from() else { return };
         for slot in self.slots().into_values().filter(|slot| !slot.busy) {
             let due = match (slot.ready, slot.ended) {
+                (Some(id), _) if self.may_have_a_writer_elsewhere(id, &slot) => None,
                 (Some(id), _) => self.promote(now, id, from),
                 (None, Some((_, _, id))) => self.replace(now, id, from),
                 (None, None) => None,
@@ -125,6 +129,7 @@ impl Worker {
         for machine in self.tasks.values().filter(|machine| machine.assigned && !machine.gone) {
             let task = &machine.task;
             let slot = slots.entry((task.service, task.slot)).or_default();
+            slot.had_task |= machine.is_over();
             match (machine.is_over(), machine.wanted()) {
                 (false, Wanted::Ready) => slot.ready = slot.ready.or(Some(task.id)),
                 (false, Wanted::Gone | Wanted::Stopped | Wanted::Running) => slot.busy = true,
@@ -136,6 +141,13 @@ impl Worker {
             }
         }
         slots
+    }
+
+    /// Whether a prepared task may be an update's successor to a task on another node that still
+    /// writes to the same remote volume. Only the leader knows when that one has stopped.
+    fn may_have_a_writer_elsewhere(&self, id: TaskId, slot: &Slot) -> bool {
+        let mut mounts = named_mounts(&self.tasks[&id].task.spec);
+        mounts.any(|it| it.needs_single_writer() && !(slot.had_task && it.is_node_local()))
     }
 
     /// Lets a task run that waits for the manager's word, since all before it have ended. Gives the

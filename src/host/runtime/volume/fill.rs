@@ -73,7 +73,7 @@ impl Volumes {
 /// Copies directly, because files cannot be renamed into another mount.
 fn fill_mount(point: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeError> {
     let Some(source) = Source::open(root, Path::new(target))? else { return Ok(()) };
-    let flags = statvfs(point).doing("look at", point)?.flags();
+    let flags = statvfs(point).doing("stat", point)?.flags();
     if flags.contains(FsFlags::ST_RDONLY) || !is_empty(point)? {
         return Ok(());
     }
@@ -99,7 +99,7 @@ fn lock(folder: &Path) -> Result<Flock<File>, RuntimeError> {
 }
 
 fn device(path: &Path) -> Result<u64, RuntimeError> {
-    Ok(fs::metadata(path).doing("look at", path)?.dev())
+    Ok(fs::metadata(path).doing("stat", path)?.dev())
 }
 
 fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {

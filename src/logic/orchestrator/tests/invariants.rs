@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Lab, SERVICE};
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
-use crate::logic::orchestrator::{Draft, jobs, restart, volumes};
+use crate::logic::orchestrator::{Draft, jobs, restart, update, volumes};
 use crate::logic::scheduler::Nodes;
 use crate::logic::store::Lease;
 use crate::logic::volumes::{NamedMount, named_mounts};
@@ -45,10 +45,10 @@ impl Lab {
             let moves = self.memory.moving.values();
             let moves = moves.filter(|id| active().any(|task| task.id == **id)).count();
             let here = fresh().filter(|task| !away(task)).count() - moves;
-            // An outdated task waits on the lost node that has its volume.
+            // An outdated task stays on a lost node that has its volume, or if the update failed.
             let kept = |task: &Task| {
                 let stranded = self.is(task, &[NodeState::Unknown, NodeState::Down])
-                    && volumes::is_on_claimed_node(&draft, task);
+                    && (volumes::is_on_claimed_node(&draft, task) || update::is_paused(service));
                 stranded && draft.is_outdated(task)
             };
             let old = active().filter(|task| draft.is_outdated(task) && !kept(task)).count();

@@ -27,7 +27,7 @@ impl Lab {
     }
 
     pub(super) fn release(&mut self, volume: &str) {
-        if let Err(error) = self.edit(|draft| release_volume(draft, volume)) {
+        if let Err(error) = self.edit(|draft| release_volume(draft, volume, |_| false)) {
             writeln!(self.text, "{error}").unwrap();
         }
     }
@@ -48,7 +48,8 @@ impl Lab {
             format!("{} on {}{provisional}", claim.service, letter(claim.node))
         };
         let record = VolumeRecord::decode(&resource.payload).unwrap();
-        let claims: Vec<String> = record.claims.iter().map(show).collect();
+        let released = record.released.iter().map(|node| format!("released on {}", letter(*node)));
+        let claims: Vec<String> = record.claims.iter().map(show).chain(released).collect();
         writeln!(self.text, "volume {}: {}", resource.name, claims.join(", ")).unwrap();
     }
 

@@ -3,6 +3,7 @@
 use crate::base::id::NetworkId;
 use crate::base::time::Span;
 use crate::logic::fixture;
+use crate::model::node::Platform;
 use crate::model::service::{
     Device, FailureAction, Mode, Mount, NetworkAttachment, OnDisconnect, PublishMode,
     RestartCondition, ServiceSpec, UpdateOrder,
@@ -87,6 +88,10 @@ pub(super) fn set(spec: &mut ServiceSpec, text: &str) {
             "order" => update.order = UpdateOrder::StartFirst,
             "constraint" if value == "none" => placement.constraints.clear(),
             "constraint" => placement.constraints = vec![value.to_owned()],
+            "arch" => {
+                let platform = Platform { arch: value.to_owned(), ..Platform::default() };
+                placement.platforms = vec![platform];
+            }
             "max" => placement.max_replicas = number(),
             "gpu" => spec.task.resources.reserve_generic = vec![("gpu".to_owned(), number())],
             "device" => {
