@@ -204,7 +204,8 @@ impl Manager {
             self.begin_epoch(now);
             self.arrange_members(now);
             self.tend(now);
-            self.flush_reports(now, false);
+            // A command's effects are planned with the task states that its client has seen.
+            self.flush_reports(now, self.lead.flight.has_new());
             self.look(now);
             if self.lead.flight.has_new() && self.flush_reports(now, true) {
                 self.look(now);
