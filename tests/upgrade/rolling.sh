@@ -123,7 +123,8 @@ generate_load() {
 state() {
   local n pid
   for n in "${managers[@]}"; do
-    api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo}'
+    # The released binary reports a default heartbeat period that it does not use.
+    api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo} | del(.Spec.Dispatcher.HeartbeatPeriod)'
     api_of "$n" /nodes | jq -S 'map({ID, Spec})'
     api_of "$n" /networks/back | jq -S 'del(.Containers)'
     api_of "$n" /services/web | jq -S .

@@ -174,15 +174,9 @@ fn dispatcher(asked: &json::SwarmSpec, had: Dispatcher) -> Result<Option<Command
     let heartbeat = u64::try_from(asked.dispatcher.heartbeat_period).map_err(|_negative| {
         ApiError::invalid("heartbeat time period cannot be a negative duration".to_owned())
     })?;
-    let wanted = Dispatcher { heartbeat: Span::from_nanos(heartbeat) };
+    let wanted = Dispatcher { heartbeat: Span::from_nanos(heartbeat).max(HEARTBEAT_MIN) };
     if heartbeat == 0 || wanted == had {
         return Ok(None);
-    }
-    if wanted.heartbeat < HEARTBEAT_MIN {
-        return Err(ApiError::invalid(format!(
-            "the dispatcher heartbeat period must be at least {:?}",
-            HEARTBEAT_MIN.as_std()
-        )));
     }
     let payload = wanted.encode().map_err(|err| ApiError::new(500, err.to_string()))?;
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());

@@ -68,8 +68,8 @@ fn the_heartbeat_period_delays_replacement() {
         assert!(lines.iter().all(|line| info.contains(line)), "{info}");
     };
     shows(["Heartbeat Period: 400ms", "Stop Routing After: 1.2s", "Replace Tasks After: 1.2s"]);
-    let refused = manager.fails(&["update", "--dispatcher-heartbeat", "100ms"]);
-    assert!(refused.err.contains("must be at least 400ms"), "{refused:?}");
+    manager.ok(&["update", "--dispatcher-heartbeat", "100ms"]);
+    shows(["Heartbeat Period: 400ms", "Stop Routing After: 1.2s", "Replace Tasks After: 1.2s"]);
     manager.ok(&["update", "--dispatcher-heartbeat", "10m"]);
     manager.ok(&["update", "--task-history-limit", "3"]);
     shows(["Period: 10 minutes", "Stop Routing After: 1.2s", "Replace Tasks After: 30m0s"]);
