@@ -17,7 +17,7 @@ use crate::logic::manager::io::Report;
 use crate::logic::manager::wire;
 use crate::logic::mesh::{Key, Update};
 use crate::logic::worker::io::Input;
-use crate::model::node::{NodeState, Role};
+use crate::model::node::{NodeDescription, NodeState, Role};
 use crate::model::peer::{MANAGERS_MAX, ManagerAddress, Message, Refusal, Told};
 
 /// The longest that a daemon whose machine goes down waits for another leader and for its goodbye to be
@@ -196,6 +196,11 @@ impl Brain {
             self.own.lost = Some(self.clock.now().mono);
             self.to_worker.push_back(Input::SessionLost);
         }
+    }
+
+    /// Sends the node's description to the leader if it has changed.
+    pub(super) fn send_description(&self, description: NodeDescription) {
+        self.node.links.describe(description, self.own.session.as_ref().map(|(_, outbox)| outbox));
     }
 
     /// Tells the leader.

@@ -40,6 +40,9 @@ impl Brain {
                     }
                 }
             }
+            Heard::Described { node, number, description } => {
+                self.update_description(now, node, number, &description);
+            }
             Heard::Alive { node, number, .. } => {
                 if self.session_heard(now, node, number) {
                     self.to_manager.push_back(manager::io::Input::Heard { node });
@@ -79,7 +82,7 @@ impl Brain {
     fn look_at_self(&mut self) {
         let description = self.node.acts.current_description();
         if self.lead.is_none() {
-            return self.node.links.describe(&description);
+            return self.send_description(description);
         }
         // What the store says may be about to change: the manager compares.
         let node = self.node.id;

@@ -300,6 +300,21 @@ impl Brain {
         self.look_at_role(now, node);
     }
 
+    /// Applies a description that a node sent in the middle of its session.
+    pub(super) fn update_description(&mut self, now: Time, node: NodeId, number: u64, bytes: &[u8]) {
+        if !self.session_heard(now, node, number) {
+            return;
+        }
+        let description = match wire::decode_description(bytes) {
+            Ok((description, _level)) => description,
+            Err(err) => return log::warn!("the description of node {node}: {}", chain::text(&err)),
+        };
+        if let Some(session) = self.lead.as_mut().and_then(|lead| lead.sessions.get_mut(&node)) {
+            session.description = description.clone();
+        }
+        self.to_manager.push_back(Input::Described { node, description });
+    }
+
     /// A node spoke in its session; false when that is not the one it has.
     pub(super) fn session_heard(&mut self, now: Time, node: NodeId, number: u64) -> bool {
         let Some(lead) = &mut self.lead else { return false };

@@ -1,6 +1,7 @@
 //! Which services use which volumes on which nodes, for listings, warnings and pruning.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::manager::io::View;
 use super::orchestrator::status;
@@ -8,7 +9,7 @@ use super::template::{self, Context};
 use super::volumes::{exclusive_volume, named_mounts};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
-use crate::model::node::NodeDescription;
+use crate::model::node::{Node, NodeDescription};
 use crate::model::service::{Mode, Service, ServiceSpec, UpdateOrder};
 use crate::model::task::{Task, TaskState};
 
@@ -182,6 +183,37 @@ pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
          Docker's CLI: volume-label=skep.shareable=true).",
         spec.name
     ))
+}
+
+/// The warning for an unconstrained spec that is about to claim one of several copies of a volume.
+#[must_use]
+pub fn ambiguous_copy_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
+    if spec.mode == (Mode::Replicated { replicas: 0 })
+        || !spec.task.placement.constraints.is_empty()
+    {
+        return None;
+    }
+    let mut mounts = named_mounts(&spec.task).filter(|it| it.is_writable() && it.pins(spec.mode));
+    mounts.find_map(|mount| {
+        let record = view.volumes.get(mount.name).cloned().unwrap_or_default();
+        let has_copy = |node: &&Arc<Node>| {
+            let mut volumes = node.description.volumes.iter().flatten();
+            !record.released.contains(&node.id)
+                && volumes.any(|it| it.local && it.name == mount.name)
+        };
+        let nodes = view.nodes.iter().map(|(node, _)| node).filter(has_copy);
+        let nodes: Vec<String> = nodes.map(|node| node.display_name()).collect();
+        (record.claims.is_empty() && nodes.len() > 1).then(|| {
+            format!(
+                "volume {:?} exists on {}, and no service has claimed it. Without a constraint \
+                 such as node.hostname=={}, service {} starts on any of these copies.",
+                mount.name,
+                nodes.join(", "),
+                nodes[0],
+                spec.name
+            )
+        })
+    })
 }
 
 #[cfg(test)]

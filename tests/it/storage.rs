@@ -87,6 +87,8 @@ fn nodes_report_created_and_removed_volumes() {
     wait_for(&["on-manager", "on-worker"]);
     cluster.nodes[1].ok(&["volume", "rm", "on-worker"]);
     wait_for(&["on-manager"]);
+    let log = cluster.nodes[1].daemon_log();
+    assert_eq!(log.matches("a session with the leader").count(), 1, "one session suffices: {log}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
 use crate::api::respond::Reply;
 use crate::daemon::handle::{self, Command, View};
-use crate::daemon::shown::volume_usage::start_first_warning;
+use crate::daemon::shown::volume_usage::{ambiguous_copy_warning, start_first_warning};
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use crate::model::image_ref::Reference;
@@ -70,6 +70,7 @@ pub(super) fn create(api: &Api, call: &mut Call<'_>) -> Result<Reply, ApiError> 
     let spec = convert::service_spec::parse(asked, &view.networks)?;
     warnings.extend(keep_credentials(engine, call, &view, &spec.as_spec().task.container.image)?);
     warnings.extend(start_first_warning(spec.as_spec()));
+    warnings.extend(ambiguous_copy_warning(&view, spec.as_spec()));
     match engine.command(Command::CreateService { spec: Box::new(spec) })? {
         handle::Reply::Created { id } => {
             Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
@@ -113,6 +114,7 @@ pub(super) fn update(api: &Api, typed: &str, call: &mut Call<'_>) -> Result<Repl
     warnings.extend(keep_credentials(engine, call, &view, &image)?);
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));
+    warnings.extend(next.and_then(|spec| ambiguous_copy_warning(&view, spec)));
     match engine.command(Command::UpdateService { id: service.id, version, spec })? {
         handle::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
         handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected()),

@@ -46,11 +46,12 @@ use crate::host::clock::Clock;
 use crate::host::peers::{Drain, Endpoint, Forwarder, Listener, Outbox, Seats};
 use crate::host::pki::{Credentials, PkiError, Root};
 use crate::host::vault::Vault;
+use crate::logic::manager::wire;
+use crate::model::schema::BASE_LEVEL;
 use crate::model::node::{NodeDescription, Role};
 use crate::model::peer::{
-    AskedLogs, Certified, Join, Joined, ManagerAddress, Parting, Present, Refusal, Renewed, Told,
+    AskedLogs, Certified, Join, Joined, ManagerAddress, Message, Parting, Present, Refusal, Renewed, Told,
 };
-use crate::model::schema::BASE_LEVEL;
 
 /// Words to the thread that wait; the brain's commands in flight are fewer. What does not fit is
 /// dropped: forwards are repeated, probes too.
@@ -79,6 +80,8 @@ pub(in crate::daemon) enum Heard {
     },
     /// It reports.
     Report { node: NodeId, number: u64, report: serve::Waiting },
+    /// Its description has changed.
+    Described { node: NodeId, number: u64, description: Vec<u8> },
     /// It has nothing else to say.
     Alive { node: NodeId, number: u64, _word: serve::Word },
     /// Its session is over.
@@ -345,10 +348,22 @@ impl Links {
         });
     }
 
-    /// This machine is like this by now: where that is news the leader is told in a new session.
-    pub(in crate::daemon) fn describe(&self, description: &NodeDescription) {
-        let told = self.shared.book().told.clone();
-        if told.is_some_and(|told| *told != *description) {
+    /// Sends the node's description to the leader if it has changed. A leader of the first release
+    /// accepts one only at the start of a session, so the session restarts for it.
+    pub(in crate::daemon) fn describe(&self, description: NodeDescription, session: Option<&Outbox>) {
+        let book = self.shared.book().clone();
+        if book.told.is_none_or(|sent| *sent == description) {
+            return;
+        }
+        let sent = session.filter(|outbox| outbox.level() > BASE_LEVEL).is_some_and(|outbox| {
+            wire::encode_description(&description, outbox.level()).is_ok_and(|description| {
+                let present = Present { description, advertise: book.advertise, restarted: false };
+                outbox.push(&Message::Present(present))
+            })
+        });
+        if sent {
+            self.shared.book().told = Some(Arc::new(description));
+        } else {
             self.change(|book| book.renewals += 1);
         }
     }

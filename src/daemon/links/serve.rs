@@ -12,7 +12,7 @@ use crate::host::peers::{
     Accepted, ConnectionError, FORWARD_IDLE_MAX, GreetError, Incoming, Listener, Outbox, Welcomed,
 };
 use crate::logic::manager::wire::REPORT_BYTES_MAX;
-use crate::model::peer::{Call, Caller, Message, Parting, Refusal};
+use crate::model::peer::{Call, Caller, Message, Parting, Present, Refusal};
 
 /// Bytes of reports that wait for the brain, besides one more. Who brings another one loses its session,
 /// and tells everything in the next one.
@@ -216,6 +216,9 @@ async fn session(
                     Some(report) => Heard::Report { node, number, report },
                     None => return end_now("its reports wait already"),
                 }
+            }
+            Message::Present(Present { description, .. }) => {
+                Heard::Described { node, number, description }
             }
             Message::Ending => return parting = Parting::Restarts,
             Message::GoingDown => return parting = Parting::GoesDown,

@@ -134,3 +134,22 @@ fn start_first_warns_only_if_it_has_no_effect() {
     let shareable = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
     assert!(!warns(ServiceSpec { update: config, ..shareable }));
 }
+
+#[test]
+fn several_unclaimed_copies_are_reported() {
+    let db = service(1, "db", "data", &[]);
+    let mut view = view(Vec::new());
+    let warning = ambiguous_copy_warning(&view, &db.spec).unwrap();
+    assert!(warning.starts_with("volume \"data\" exists on pi1, pi2,"), "{warning}");
+
+    let mut constrained = db.spec.clone();
+    constrained.task.placement.constraints.push("node.hostname==pi2".into());
+    assert_eq!(ambiguous_copy_warning(&view, &constrained), None);
+
+    let mut released = view.clone();
+    released.volumes.entry("data".into()).or_default().released.insert(PI1);
+    assert_eq!(ambiguous_copy_warning(&released, &db.spec), None);
+
+    claim(&mut view, "data", "db", PI2);
+    assert_eq!(ambiguous_copy_warning(&view, &db.spec), None);
+}
