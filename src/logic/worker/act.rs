@@ -35,9 +35,11 @@ impl Worker {
                         out.push(Output::Unwanted { task: *id });
                     }
                 }
+                // Preparing writes the task's record, from which it would start after a power cut.
+                Step::Act(Doing::Prepare | Doing::Start)
+                    if machine.wanted() == Wanted::Running && leaving.block(&machine.task) => {}
                 // What had the address is on its way out, and its end comes back here.
                 Step::Act(Doing::Prepare) if !take_addresses(&mut holders, *id, machine) => {}
-                Step::Act(Doing::Start) if leaving.block(&machine.task) => {}
                 Step::Wait(at) => machine.wake = Some(at),
                 // Reporting the removal would release the addresses.
                 Step::Gone if !machine.gone && pinned.blocks_release(machine) => {}
