@@ -301,7 +301,13 @@ impl Brain {
     }
 
     /// Applies a description that a node sent in the middle of its session.
-    pub(super) fn update_description(&mut self, now: Time, node: NodeId, number: u64, bytes: &[u8]) {
+    pub(super) fn update_description(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        number: u64,
+        bytes: &[u8],
+    ) {
         if !self.session_heard(now, node, number) {
             return;
         }

@@ -47,11 +47,12 @@ use crate::host::peers::{Drain, Endpoint, Forwarder, Listener, Outbox, Seats};
 use crate::host::pki::{Credentials, PkiError, Root};
 use crate::host::vault::Vault;
 use crate::logic::manager::wire;
-use crate::model::schema::BASE_LEVEL;
 use crate::model::node::{NodeDescription, Role};
 use crate::model::peer::{
-    AskedLogs, Certified, Join, Joined, ManagerAddress, Message, Parting, Present, Refusal, Renewed, Told,
+    AskedLogs, Certified, Join, Joined, ManagerAddress, Message, Parting, Present, Refusal,
+    Renewed, Told,
 };
+use crate::model::schema::BASE_LEVEL;
 
 /// Words to the thread that wait; the brain's commands in flight are fewer. What does not fit is
 /// dropped: forwards are repeated, probes too.
@@ -350,7 +351,11 @@ impl Links {
 
     /// Sends the node's description to the leader if it has changed. A leader of the first release
     /// accepts one only at the start of a session, so the session restarts for it.
-    pub(in crate::daemon) fn describe(&self, description: NodeDescription, session: Option<&Outbox>) {
+    pub(in crate::daemon) fn describe(
+        &self,
+        description: NodeDescription,
+        session: Option<&Outbox>,
+    ) {
         let book = self.shared.book().clone();
         if book.told.is_none_or(|sent| *sent == description) {
             return;
