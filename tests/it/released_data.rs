@@ -33,8 +33,10 @@ fn assert_intact(node: &Node) {
         node.get("127.0.0.1:8080").filter(|page| page.contains("written by 0.1.0"))
     });
     let recorded = fs::read(node.dir.join("responses.json")).unwrap();
-    let recorded: serde_json::Map<String, Value> = serde_json::from_slice(&recorded).unwrap();
+    let mut recorded: serde_json::Map<String, Value> = serde_json::from_slice(&recorded).unwrap();
     assert_eq!(recorded.len(), 6);
+    // The cluster stores no heartbeat period, and 0.1.0 reported a default that it did not use.
+    recorded["/swarm"]["Spec"]["Dispatcher"]["HeartbeatPeriod"] = 400_000_000.into();
     for (path, response) in &recorded {
         assert_contains(&node.api(path), response, path);
     }
