@@ -278,7 +278,10 @@ mixed_joins() {
   replace_binary 2 "$NEW"
   replace_binary 3 "$NEW"
   swarm_init manager worker
+  # An upgraded manager could answer the worker's query in place of the leader.
+  on 1 node demote pi2 >/dev/null
   on 3 volume create spare >/dev/null
+  wait_for "pi3 to ask the old manager" prints "runs an older release" on 3 volume ls -f dangling=true
   assert_refused "runs an older release" on 3 volume prune --all --force
   swarm_reset
 
