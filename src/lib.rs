@@ -4,6 +4,7 @@
 pub mod base;
 pub mod model;
 
+pub mod compose;
 pub mod logic;
 
 macro_rules! io_shell {

@@ -8,5 +8,6 @@ pub mod id;
 pub mod nearest;
 pub mod rng;
 pub mod shim_wire;
+pub mod text_file;
 pub mod time;
 pub mod units;

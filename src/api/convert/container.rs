@@ -101,6 +101,7 @@ fn container(spec: &ContainerSpec) -> json::ContainerSpec {
                 cgroup_permissions: device.permissions.clone(),
             })
             .collect(),
+        ..json::ContainerSpec::default()
     }
 }
 

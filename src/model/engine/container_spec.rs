@@ -36,6 +36,13 @@ engine! {
             oom_score_adj: i64,
             /// Devices of the host; not known to Docker's services.
             devices: Vec<DeviceMapping>,
+            /// This field and the following ones are skep's extensions, named as in `HostConfig`.
+            privileged: bool,
+            device_cgroup_rules: Vec<String>,
+            shm_size: i64,
+            pid_mode: String,
+            ipc_mode: String,
+            cpu_shares: i64,
         }
     }
 

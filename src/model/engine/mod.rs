@@ -12,6 +12,7 @@ pub mod extensions;
 pub mod image;
 pub mod network;
 pub mod node;
+pub mod payload;
 pub mod service;
 pub mod stream;
 pub mod swarm;

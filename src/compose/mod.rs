@@ -1,0 +1,5 @@
+//! Reads Compose files and translates them into the specs of a stack. This module performs no I/O.
+
+pub mod diagnostic;
+pub mod node;
+pub mod project;
