@@ -51,9 +51,10 @@ ContainerSpec Privileges:*Privileges Init:*truth StopSignal TTY:truth OpenStdin:
 ContainerSpec Mounts:[]Mount StopGracePeriod:*span Healthcheck:*HealthConfig Hosts:[]text DNSConfig:*DnsConfig
 ContainerSpec Secrets:[]SecretReference Configs:[]ConfigReference Isolation Sysctls:{}text
 ContainerSpec CapabilityAdd:[]text CapabilityDrop:[]text Ulimits:[]Ulimit OomScoreAdj:number
-ContainerSpec Devices:[]DeviceMapping
+ContainerSpec Devices:[]DeviceMapping Privileged:truth DeviceCgroupRules:[]text ShmSize:number
+ContainerSpec PidMode IpcMode CpuShares:number
 Privileges CredentialSpec:*Empty SELinuxContext:*SeLinuxContext Seccomp:*SecurityProfile
-Privileges AppArmor:*SecurityProfile NoNewPrivileges:truth
+Privileges AppArmor:*SecurityProfile NoNewPrivileges:truth SystemPathsUnconfined:truth
 SeLinuxContext Disable:truth User Role Type Level
 SecurityProfile Mode Profile
 Mount Type Source Target ReadOnly:truth Consistency BindOptions:*BindOptions VolumeOptions:*VolumeOptions

@@ -9,7 +9,7 @@ use super::service::Labels;
 use crate::base::id::ClusterId;
 
 /// The highest feature level that this release supports ([`super::schema`]).
-pub const FEATURE_LEVEL: u32 = 2;
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -310,13 +310,23 @@ pub struct Mount {
     /// Options of the local driver (`type`, `device`, `o`) for a volume that this mount creates.
     #[serde(with = "Since::<2>")]
     pub driver_options: Labels,
+    /// Mount options of a tmpfs, such as `exec` or `uid=1000`.
+    #[serde(with = "Since::<3>")]
+    pub tmpfs_options: Vec<String>,
 }
 
 impl Mount {
     /// A mount with default options.
     #[must_use]
     pub const fn new(target: String, read_only: bool, kind: MountKind) -> Self {
-        Self { target, read_only, kind, create_source: false, driver_options: Labels::new() }
+        Self {
+            target,
+            read_only,
+            kind,
+            create_source: false,
+            driver_options: Labels::new(),
+            tmpfs_options: Vec::new(),
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use skep::host::stored_level;
+use skep::model::cluster::FEATURE_LEVEL;
 
 use crate::node::{Node, must};
 
@@ -61,7 +62,7 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     assert!(refusal.contains("run 'skep upgrade --finalize'"), "{refusal}");
     node.ok(&["upgrade", "--finalize"]);
     node.wait("the recorded level", || {
-        (stored_level::required(&node.data_root()) == 2).then_some(())
+        (stored_level::required(&node.data_root()) == FEATURE_LEVEL).then_some(())
     });
     node.ok(&create);
     let task = node.wait_running("new", 1).remove(0);
@@ -80,5 +81,5 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
 #[test]
 fn a_new_cluster_starts_at_the_highest_level() {
     let level = Node::swarm().ok(&["info", "--format", "{{.Swarm.Cluster.FeatureLevel}}"]);
-    assert_eq!(level, skep::model::cluster::FEATURE_LEVEL.to_string());
+    assert_eq!(level, FEATURE_LEVEL.to_string());
 }

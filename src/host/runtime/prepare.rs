@@ -395,6 +395,7 @@ mod tests {
         let volumes = Volumes::for_test(root.clone());
         let mount = |name: &str, target: &str| Mount {
             create_source: false,
+            tmpfs_options: Vec::new(),
             driver_options: Default::default(),
             target: target.to_owned(),
             read_only: false,

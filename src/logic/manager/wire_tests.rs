@@ -124,6 +124,12 @@ fn level_2_task() -> Task {
     task
 }
 
+fn level_3_container_task() -> Task {
+    let mut task = sample::task();
+    task.spec.container.mounts[2].tmpfs_options = vec!["exec".to_owned(), "uid=1000".to_owned()];
+    task
+}
+
 fn level_2_node() -> Node {
     let mut node = sample::node();
     node.description.feature_level = Some(2);
@@ -228,6 +234,15 @@ fn level_2_messages() {
     let objects = vec![Object::Node(level_2_node().into()), Object::Task(level_2_task().into())];
     golden.add("entry", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
     expect_file!["../../../tests/data/wire/messages-level-2.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_3_messages() {
+    let mut golden = Golden::new(3);
+    let options = assignments(level_3_container_task());
+    assert!(wire::encode_assignments(&options, 2).is_err());
+    golden.add("container-options", &options, wire::encode_assignments, wire::decode_assignments);
+    expect_file!["../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
 }
 
 #[test]

@@ -54,6 +54,8 @@ engine! {
             seccomp: Option<SecurityProfile>,
             app_armor: Option<SecurityProfile>,
             no_new_privileges: bool,
+            /// skep's extension: nothing in `/proc` or `/sys` is masked or made read-only.
+            system_paths_unconfined: bool,
         }
     }
 

@@ -13,6 +13,7 @@ pub mod image;
 pub mod network;
 pub mod node;
 pub mod payload;
+mod security_opt;
 pub mod service;
 pub mod stream;
 pub mod swarm;

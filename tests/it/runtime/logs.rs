@@ -101,6 +101,7 @@ fn a_full_disk_never_holds_up_the_container() {
     let mut inputs = world.shell(script);
     inputs.container.mounts = vec![skep::model::service::Mount {
         create_source: false,
+        tmpfs_options: Vec::new(),
         driver_options: Default::default(),
         target: "/go".into(),
         read_only: false,
