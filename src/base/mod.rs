@@ -1,5 +1,6 @@
 //! Leaf helpers without I/O and without words of the domain.
 
+pub mod base64;
 pub mod chain;
 pub mod duration;
 pub mod escape;

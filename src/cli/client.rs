@@ -31,10 +31,18 @@ const HEADERS_MAX: usize = 64;
 const ANSWER_SECS_MAX: u64 = 300;
 
 /// Where the daemon listens.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Client {
     host: String,
     path: PathBuf,
+    /// The value of the `X-Registry-Auth` header.
+    registry_auth: Option<String>,
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("host", &self.host).finish_non_exhaustive()
+    }
 }
 
 /// What is sent behind a request's head.
@@ -77,10 +85,16 @@ impl Client {
     pub fn new(host: &str) -> Result<Self, CliError> {
         match host.strip_prefix("unix://") {
             Some(path) if path.starts_with('/') => {
-                Ok(Self { host: host.to_owned(), path: PathBuf::from(path) })
+                Ok(Self { host: host.to_owned(), path: PathBuf::from(path), registry_auth: None })
             }
             _ => Err(CliError::BadHost(host.to_owned())),
         }
+    }
+
+    /// A client that sends `header`, a result of [`super::registry_auth::header`], with each request.
+    #[must_use]
+    pub fn with_registry_auth(&self, header: Option<&str>) -> Self {
+        Self { registry_auth: header.map(str::to_owned), ..self.clone() }
     }
 
     /// The host as it was given.
@@ -176,7 +190,8 @@ impl Client {
         let mut socket = self.connect()?;
         let broken = |source| CliError::Connection { request: request.clone(), source };
         socket.set_read_timeout(secs.map(Duration::from_secs)).map_err(broken)?;
-        let sent = match write_request(&mut socket, method, target, payload) {
+        let auth = self.registry_auth.as_deref();
+        let sent = match write_request(&mut socket, method, target, auth, payload) {
             // The daemon waits for the rest of what cannot be read here: no answer would come.
             Err(Unsent::Source(error)) => return Err(error),
             Err(Unsent::Socket(source)) => Err(source),
@@ -224,6 +239,7 @@ fn write_request(
     socket: &mut UnixStream,
     method: &str,
     target: &str,
+    registry_auth: Option<&str>,
     payload: Payload<'_>,
 ) -> Result<(), Unsent> {
     let agent = env!("CARGO_PKG_VERSION");
@@ -231,6 +247,9 @@ fn write_request(
         "{method} {target} HTTP/1.1\r\nHost: skep\r\nUser-Agent: skep/{agent}\r\n\
          Connection: close\r\n"
     );
+    if let Some(value) = registry_auth {
+        head.push_str(&format!("X-Registry-Auth: {value}\r\n"));
+    }
     match payload {
         Payload::None if method == "GET" => {
             head.push_str("\r\n");

@@ -193,6 +193,17 @@ impl Reference {
     }
 }
 
+/// The registry that a login address means, as in [`Reference::domain`]. The address may be a URL,
+/// and an empty one means Docker Hub.
+#[must_use]
+pub fn registry_of(address: &str) -> &str {
+    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
+    match address.split('/').next().unwrap_or_default() {
+        "" | LEGACY_DOMAIN | "registry-1.docker.io" => DEFAULT_DOMAIN,
+        host => host,
+    }
+}
+
 impl fmt::Display for Reference {
     /// The familiar form: `nginx:alpine`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -20,6 +20,7 @@ pub mod object;
 pub mod payload;
 pub mod peer;
 pub mod pem;
+pub mod registry_auth;
 pub mod resource;
 pub mod route;
 #[cfg(test)]

@@ -107,6 +107,8 @@ impl Kind {
     pub const DISPATCHER: Self = Self(205);
     /// The nodes that hold a volume.
     pub const VOLUME_RECORD: Self = Self(207);
+    /// The credentials for one image repository.
+    pub const REGISTRY_AUTH: Self = Self(208);
     // 256–: frames between nodes (`model::peer`).
     /// Begins a connection.
     pub const PEER_HELLO: Self = Self(256);

@@ -1,6 +1,7 @@
 //! Nodes and the cluster, towards the client.
 
 use crate::api::errors::ApiError;
+use crate::base::base64;
 use crate::daemon::handle::{Tokens, View};
 use crate::model::cluster::Cluster;
 use crate::model::dispatcher::Dispatcher;
@@ -184,8 +185,8 @@ fn machine(arch: &str, variant: &str) -> String {
 pub fn tls_info(tokens: &Tokens) -> TlsInfo {
     TlsInfo {
         trust_root: pem::certificate(&tokens.root),
-        cert_issuer_subject: pem::base64(&tokens.root_subject),
-        cert_issuer_public_key: pem::base64(&tokens.root_public_key),
+        cert_issuer_subject: base64::encode(&tokens.root_subject),
+        cert_issuer_public_key: base64::encode(&tokens.root_public_key),
     }
 }
 

@@ -10,11 +10,12 @@ use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::{Reply, StreamWriter};
+use crate::base::base64;
 use crate::daemon::shown::{Credentials, ErrorKind, ImageRecord, InUse, Platform, PullEvent};
 use crate::model::engine::image::{AuthConfig, ImagesPruneReport};
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
 use crate::model::engine::system::AuthResponse;
-use crate::model::image_ref::{DEFAULT_DOMAIN, Reference};
+use crate::model::image_ref::{Reference, registry_of};
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];
@@ -175,7 +176,7 @@ pub(super) fn credentials(call: &Call<'_>) -> Result<Option<Credentials>, ApiErr
         return Ok(None);
     }
     let bad = || ApiError::invalid("invalid X-Registry-Auth header: not base64 of JSON");
-    let bytes = decode_base64(header).ok_or_else(bad)?;
+    let bytes = base64::decode(header).ok_or_else(bad)?;
     let auth: AuthConfig = serde_json::from_slice(&bytes).map_err(|_json| bad())?;
     Ok(of_config(auth))
 }
@@ -195,12 +196,7 @@ fn of_config(auth: AuthConfig) -> Option<Credentials> {
 /// `POST /auth`: asks the registry whether it takes these credentials. They are kept nowhere.
 pub(super) fn auth(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
     let given: AuthConfig = call.json()?;
-    let address = given.serveraddress.as_str();
-    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
-    let host = match address.split('/').next().unwrap_or("") {
-        "" | "index.docker.io" => DEFAULT_DOMAIN.to_owned(),
-        host => host.to_owned(),
-    };
+    let host = registry_of(&given.serveraddress).to_owned();
     let credentials = of_config(given)
         .ok_or_else(|| ApiError::invalid("a user name or a token is needed to log in"))?;
     match engine.images().check_login(&host, &credentials) {
@@ -213,29 +209,6 @@ pub(super) fn auth(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
         }
         Err(error) => Err(error.into()),
     }
-}
-
-/// Base64 in either alphabet, padded or not.
-fn decode_base64(text: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len() / 4 * 3);
-    let (mut bits, mut count) = (0u32, 0);
-    for byte in text.trim_end_matches('=').bytes() {
-        let digit = match byte {
-            b'A'..=b'Z' => byte - b'A',
-            b'a'..=b'z' => byte - b'a' + 26,
-            b'0'..=b'9' => byte - b'0' + 52,
-            b'+' | b'-' => 62,
-            b'/' | b'_' => 63,
-            _ => return None,
-        };
-        bits = bits << 6 | u32::from(digit);
-        count += 6;
-        if count >= 8 {
-            count -= 8;
-            out.push(u8::try_from(bits >> count & 0xff).ok()?);
-        }
-    }
-    Some(out)
 }
 
 /// Progress on its way to a client that may vanish.
@@ -268,18 +241,5 @@ impl Lines<'_> {
             ..ProgressMessage::default()
         });
         self.end()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn base64_of_both_alphabets() {
-        assert_eq!(decode_base64("eyJhIjoiPz8_In0="), Some(br#"{"a":"???"}"#.to_vec()));
-        assert_eq!(decode_base64("eyJhIjoiPz8/In0"), Some(br#"{"a":"???"}"#.to_vec()));
-        assert_eq!(decode_base64("e!"), None);
-        assert_eq!(decode_base64(""), Some(Vec::new()));
     }
 }

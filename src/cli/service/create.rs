@@ -25,7 +25,7 @@ pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     let (detach, quiet, resolve) = (args.detach, args.quiet, !args.no_resolve_image);
     let mut spec = spec(args)?;
     port_count(&spec)?;
-    let lookup = image::pin(ctx, &mut spec.task_template, resolve)?;
+    let lookup = image::pin(ctx, &mut spec.task_template, resolve, None)?;
     let created: Created =
         ctx.client.post_for(&format!("/services/create{}", lookup.parameter('?')), &spec)?;
     update::warn(ctx, &created.warnings)?;

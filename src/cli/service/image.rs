@@ -1,9 +1,9 @@
 //! Pins a service's image to the digest that its tag has now, as Docker's client does.
 
-use crate::cli::CliError;
 use crate::cli::client::encode;
 use crate::cli::context::Context;
 use crate::cli::query::has_tag;
+use crate::cli::{CliError, registry_auth};
 use crate::model::engine::image::DistributionInspect;
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
 use crate::model::image_ref::Reference;
@@ -36,7 +36,14 @@ impl Lookup {
 
 /// Adds `:latest` where there is no tag and, if `resolve`, the digest and the platforms that the
 /// image has. An image that cannot be asked for is a warning, not an error.
-pub fn pin(ctx: &mut Context, template: &mut TaskSpec, resolve: bool) -> Result<Lookup, CliError> {
+///
+/// `auth` is the `X-Registry-Auth` value that the create or update request will carry, if any.
+pub fn pin(
+    ctx: &mut Context,
+    template: &mut TaskSpec,
+    resolve: bool,
+    auth: Option<&str>,
+) -> Result<Lookup, CliError> {
     let Some(container) = &mut template.container_spec else { return Ok(Lookup::Skipped) };
     if Reference::parse(&container.image).is_err() {
         // The daemon says what is wrong with it.
@@ -51,8 +58,7 @@ pub fn pin(ctx: &mut Context, template: &mut TaskSpec, resolve: bool) -> Result<
     if !resolve || name == Some(OWN_IMAGE) || container.image.is_empty() {
         return Ok(Lookup::Skipped);
     }
-    let path = format!("/distribution/{}/json", encode(&container.image));
-    let found: DistributionInspect = match ctx.client.get(&path) {
+    let found = match look_up(ctx, &container.image, auth) {
         Ok(found) => found,
         Err(CliError::Daemon { message, .. }) => return warn(ctx, &container.image, &message),
         Err(error @ CliError::BadJson(_)) => {
@@ -71,6 +77,27 @@ pub fn pin(ctx: &mut Context, template: &mut TaskSpec, resolve: bool) -> Result<
         .map(|platform| Platform::for_placement(platform.os, platform.architecture))
         .collect();
     Ok(Lookup::Done)
+}
+
+/// Queries the registry with the credentials that nodes will have. If the registry refuses, tries
+/// the user's login and warns that nodes lack it.
+fn look_up(
+    ctx: &mut Context,
+    image: &str,
+    auth: Option<&str>,
+) -> Result<DistributionInspect, CliError> {
+    let path = format!("/distribution/{}/json", encode(image));
+    let refusal = match ctx.client.with_registry_auth(auth).get(&path) {
+        Err(error) if auth.is_none() && registry_auth::may_need_login(&error) => error,
+        result => return result,
+    };
+    let Some(login) = registry_auth::header_or_warn(ctx, image)? else { return Err(refusal) };
+    let found = ctx.client.with_registry_auth(Some(&login)).get(&path)?;
+    ctx.error(&format!(
+        "warning: {image} needs your login, so nodes cannot pull it; add --with-registry-auth to \
+         store the login in the cluster"
+    ))?;
+    Ok(found)
 }
 
 /// Gives a service that was read again the image and the platforms that [`pin`] has found for it before: a

@@ -33,7 +33,7 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
             if let Some(before) = &pinned {
                 image::pin_as(template, before);
             } else {
-                lookup = image::pin(ctx, template, !args.no_resolve_image)?;
+                lookup = image::pin(ctx, template, !args.no_resolve_image, None)?;
                 pinned = Some(template.clone());
             }
         }

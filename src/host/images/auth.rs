@@ -1,34 +1,9 @@
 //! Who one is at a registry: credentials, and the challenges that registries answer with.
 
 use std::collections::VecDeque;
-use std::fmt;
 
-/// What the user logged in with. Never shown.
-#[derive(Clone, PartialEq, Eq)]
-pub enum Credentials {
-    /// Name and password, or name and access token.
-    Basic {
-        /// The user's name.
-        username: String,
-        /// The password.
-        password: String,
-    },
-    /// A refresh token that the registry's token service gave.
-    Identity(String),
-    /// A bearer token for the registry itself.
-    Registry(String),
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self {
-            Self::Basic { .. } => "Basic",
-            Self::Identity(_) => "Identity",
-            Self::Registry(_) => "Registry",
-        };
-        write!(f, "Credentials::{kind}(…)")
-    }
-}
+use crate::base::base64;
+pub use crate::model::registry_auth::RegistryAuth as Credentials;
 
 /// Repositories whose credentials are kept; the ones given first go for the ones given last.
 const KEPT_MAX: usize = 256;
@@ -113,7 +88,7 @@ impl<'a> Iterator for Parameters<'a> {
 
 /// The value of an `Authorization` header for a name and a password.
 pub(super) fn basic(username: &str, password: &str) -> String {
-    format!("Basic {}", base64(format!("{username}:{password}").as_bytes()))
+    format!("Basic {}", base64::encode(format!("{username}:{password}").as_bytes()))
 }
 
 /// A value as it may stand in a query or a form.
@@ -125,22 +100,6 @@ pub(super) fn percent(text: &str) -> String {
                 out.push(char::from(byte));
             }
             _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let mut word = [0u8; 3];
-        word[..chunk.len()].copy_from_slice(chunk);
-        let word = u32::from_be_bytes([0, word[0], word[1], word[2]]);
-        for place in 0..4usize {
-            let digit = (word >> (18 - 6 * place)) & 63;
-            let is_padding = place > chunk.len();
-            out.push(if is_padding { '=' } else { char::from(DIGITS[digit as usize]) });
         }
     }
     out
@@ -190,14 +149,7 @@ mod tests {
 
     #[test]
     fn headers_and_queries_are_encoded() {
-        for (plain, want) in
-            [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")]
-        {
-            assert_eq!(base64(plain.as_bytes()), want);
-        }
         assert_eq!(basic("Aladdin", "open sesame"), "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
         assert_eq!(percent("a/b:c d~é"), "a%2Fb%3Ac%20d~%C3%A9");
-        let shown = format!("{:?}", Credentials::Identity("secret".to_owned()));
-        assert!(!shown.contains("secret"));
     }
 }
