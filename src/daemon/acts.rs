@@ -22,6 +22,7 @@ use crate::base::time::Time;
 use crate::host::images::Lease;
 use crate::logic::manager::io::{Assignments, Fence};
 use crate::logic::worker::io::{Action, Found, Input, Outcome, Probe, Record};
+use crate::model::delivery::Contents;
 use crate::model::node::NodeDescription;
 
 /// How long a leaving node waits for actions under way: shorter than a command line waits.
@@ -203,6 +204,13 @@ impl Acts {
         smol::unblock(move || steps.keep_fence(fence)).detach();
     }
 
+    /// Replaces the sealed copies in the background.
+    pub(super) fn seal(&self, contents: Contents) {
+        let sealed = Arc::clone(&self.steps.sealed);
+        sealed.set(contents);
+        smol::unblock(move || sealed.flush()).detach();
+    }
+
     /// Renews the lease that the shims hold: some bytes in memory, so that nobody waits for it.
     pub(super) fn renew_lease(&self, until: Option<Time>) {
         self.steps.renew_lease(until);
@@ -265,7 +273,9 @@ impl Acts {
         while let Some(begin) = self.lanes.next() {
             let (steps, events) = (Arc::clone(&self.steps), self.events.clone());
             let unwanted = Arc::new(AtomicBool::new(false));
+            let mut credentials = None;
             if let Begin::Pull(image) = &begin {
+                credentials = self.lanes.newest_waiting(image).and_then(Work::credentials);
                 self.pulls.insert(image.clone(), Arc::clone(&unwanted));
             }
             smol::unblock(move || {
@@ -278,7 +288,7 @@ impl Acts {
                         (format!("an action of task {task}"), event)
                     }
                     Begin::Pull(image) => {
-                        let pulled = steps.pull(&image.name, &unwanted);
+                        let pulled = steps.pull(&image.name, credentials.as_ref(), &unwanted);
                         (format!("a pull of {}", image.name), Event::Pulled { image, pulled })
                     }
                 };

@@ -452,6 +452,8 @@ impl Brain {
             }
             worker::io::Output::Probe { task, probe } => self.node.acts.probe(task, probe),
             worker::io::Output::Lease { until } => self.node.acts.renew_lease(until),
+            worker::io::Output::Seal(contents) => self.node.acts.seal(contents),
+            worker::io::Output::Waiting { task, reason } => log::warn!("task {task}: {reason}"),
             worker::io::Output::KeepFence { fence } => self.node.acts.keep_fence(fence),
             worker::io::Output::Routes { generation, table, left_out } => {
                 self.identify_proxy();

@@ -155,6 +155,11 @@ impl<W> Lanes<W> {
         Some((work, None))
     }
 
+    /// The work of the last task that began to wait for `image`.
+    pub(super) fn newest_waiting(&self, image: &Absent) -> Option<&W> {
+        self.waiting.get(image)?.last().map(|(_, work)| work)
+    }
+
     /// A pull ended, well or not: who has waited for it.
     pub(super) fn pulled(&mut self, image: &Absent) -> Vec<(TaskId, W)> {
         if self.pulling.remove(image) { self.waiting.remove(image) } else { None }

@@ -159,7 +159,7 @@ impl Waiting {
             | Event::ChangeLock { answer, .. } => reply(&answer, Err(Failure::Locked)),
             Event::Tokens { answer } => reply(&answer, Err(Failure::Locked)),
             Event::Volumes(query) => reply(&query.answer, Err(Failure::Locked)),
-            Event::LocalTasks { answer } => reply(&answer, Err(Failure::Locked)),
+            Event::LocalTasks { answer } => reply(&answer, Ok(self.hands.worker.tasks())),
             Event::UnlockKey { answer } => reply(&answer, Err(Failure::Locked)),
             Event::Acted { task, outcome } => {
                 let outcome = self.hands.acts.ended(task, outcome);
@@ -209,6 +209,8 @@ impl Waiting {
                     Output::Unwanted { task } => self.inputs.extend(acts.unwanted(task)),
                     Output::Probe { task, probe } => acts.probe(task, probe),
                     Output::Lease { until } => acts.renew_lease(until),
+                    Output::Seal(contents) => acts.seal(contents),
+                    Output::Waiting { task, reason } => log::warn!("task {task}: {reason}"),
                     Output::KeepFence { fence } => acts.keep_fence(fence),
                     Output::Routes { generation, table, left_out } => {
                         plane.set(generation, table, left_out);

@@ -295,6 +295,10 @@ async fn lives(
             Begun::Node(brain) => brain,
             Begun::Refused => continue,
             Begun::Locked(keys) => {
+                // The daemon may have stopped between enabling autolock and deleting the copies.
+                if let Err(err) = host.sealed.clear() {
+                    log::error!("cannot remove the sealed secrets: {}", chain::text(&err));
+                }
                 let hands = Host::hands(host, &known, shared, |_task| None)?;
                 brain::publish(shared, SwarmState::Locked);
                 start()?;

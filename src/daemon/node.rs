@@ -26,6 +26,7 @@ use crate::host::failpoint::NoSuchPoint;
 use crate::host::images::{ImageStore, RegistryConfig};
 use crate::host::net::{Net, NetConfig};
 use crate::host::runtime::{Runtime, RuntimeConfig};
+use crate::host::sealed_copies::SealedCopies;
 use crate::host::{cgroup_home, entropy, failpoint};
 
 /// The longest that the proxy may take to start and to take a table.
@@ -40,6 +41,7 @@ pub(super) struct Host {
     pub(super) net: Arc<Net>,
     pub(super) data: DataRoot,
     pub(super) files: Keeping,
+    pub(super) sealed: Arc<SealedCopies>,
     pub(super) plane: DataplaneConfig,
     pub(super) clock: Clock,
     /// Whether this process has found or made a node's identity: what lies there is of its own past.
@@ -113,6 +115,7 @@ impl Host {
             runtime: Arc::new(runtime),
             net,
             files: Keeping::new(data.clone()),
+            sealed: Arc::new(SealedCopies::new(data.path())),
             had_swarm: AtomicBool::new(Identity::path(data.path()).exists()),
             data,
             plane,
@@ -239,6 +242,7 @@ impl Host {
         self.forget_known();
         // Behind the removal nothing may be written.
         self.files.finish();
+        self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
         let tasks = records::folders(&self.data)
             .map_err(|err| Fatal::new("cannot list the task folders", err))?;
         for task in tasks {

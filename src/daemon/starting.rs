@@ -128,15 +128,8 @@ impl Host {
         known: impl Fn(TaskId) -> Option<Task>,
     ) -> Result<Hands, Fatal> {
         let events = shared.brain.clone();
-        let steps = Arc::new(Steps::new(
-            host.data.clone(),
-            Arc::clone(&host.images),
-            Arc::clone(&host.runtime),
-            Arc::clone(&host.net),
-            host.facts.description.clone(),
-            host.clock,
-            clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?,
-        ));
+        let boot = clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?;
+        let steps = Arc::new(Steps::new(host, boot));
         let now = host.clock.now();
         let Findings { found, unread, fence } = steps.found(known)?;
         let keep: BTreeSet<TaskId> = found.iter().map(|found| found.task.id).collect();
@@ -155,6 +148,7 @@ impl Host {
                 // Who joined a cluster has others to take over its tasks.
                 alone: host.managers()?.is_empty(),
                 earlier: host.known_earlier(),
+                sealed: host.sealed.load(),
             },
             now,
         );

@@ -13,6 +13,7 @@ use std::thread::{Scope, ScopedJoinHandle};
 pub(super) use self::finding::Findings;
 use super::checks;
 use super::lanes::Absent;
+use super::node::Host;
 use super::records::{self, TaskRecord};
 use super::task_net::{hosts, resolv_conf, task_net};
 use crate::base::chain;
@@ -23,11 +24,14 @@ use crate::host::disk::layout::DataRoot;
 use crate::host::images::{ErrorKind, ImageError, ImageRecord, ImageStore, Lease};
 use crate::host::net::{Net, NetError, TaskNet};
 use crate::host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
+use crate::host::sealed_copies::SealedCopies;
 use crate::logic::manager::io::Fence;
 use crate::logic::worker::io::{Action, Exit, Outcome, Prepare, Record};
 use crate::logic::worker::shim_grace;
+use crate::model::delivery::Content;
 use crate::model::image_ref::Reference;
 use crate::model::node::NodeDescription;
+use crate::model::registry_auth::RegistryAuth;
 use crate::model::service::RestartCondition;
 
 /// The host parts that actions need.
@@ -37,6 +41,7 @@ pub(super) struct Steps {
     images: Arc<ImageStore>,
     pub(super) runtime: Arc<Runtime>,
     net: Arc<Net>,
+    pub(super) sealed: Arc<SealedCopies>,
     description: NodeDescription,
     clock: Clock,
     boot: String,
@@ -56,6 +61,13 @@ pub(super) struct Work {
     pub(super) lease: Option<Arc<Lease>>,
 }
 
+impl Work {
+    /// The credentials for pulling the task's image.
+    pub(super) fn credentials(&self) -> Option<Content> {
+        if let Action::Prepare(prepare) = &self.action { prepare.credentials.clone() } else { None }
+    }
+}
+
 /// How an action went.
 #[derive(Debug)]
 pub(super) enum Performed {
@@ -73,17 +85,19 @@ struct Failed {
 }
 
 impl Steps {
-    pub(super) fn new(
-        data: DataRoot,
-        images: Arc<ImageStore>,
-        runtime: Arc<Runtime>,
-        net: Arc<Net>,
-        description: NodeDescription,
-        clock: Clock,
-        boot: String,
-    ) -> Self {
-        let (closed, kept) = (AtomicBool::new(false), Mutex::default());
-        Self { data, images, runtime, net, description, clock, boot, closed, kept }
+    pub(super) fn new(host: &Host, boot: String) -> Self {
+        Self {
+            data: host.data.clone(),
+            images: Arc::clone(&host.images),
+            runtime: Arc::clone(&host.runtime),
+            net: Arc::clone(&host.net),
+            sealed: Arc::clone(&host.sealed),
+            description: host.facts.description.clone(),
+            clock: host.clock,
+            boot,
+            closed: AtomicBool::new(false),
+            kept: Mutex::default(),
+        }
     }
 
     /// From here on no step makes anything.
@@ -241,6 +255,10 @@ impl Steps {
             created.map(|()| None).map_err(Failed::starting)
         })?;
         drop(lease);
+        if !prepare.files.is_empty() {
+            // A task that has run must find its files after a power cut.
+            self.sealed.flush();
+        }
         let prepared = || Outcome::Prepared { check: checks::check(&prepare.task, Some(&image)) };
         Ok(missing_mount.unwrap_or_else(prepared))
     }
@@ -274,6 +292,7 @@ impl Steps {
         let etc_hosts = hosts(prepare, &container.hostname, self.net.names().gateway);
         Ok(ContainerInputs {
             container,
+            files: prepare.files.clone(),
             resources: prepare.task.spec.resources.clone(),
             log: prepare.task.spec.log.clone(),
             image: self.view(image)?,
@@ -326,9 +345,17 @@ impl Steps {
     }
 
     /// Pulls an image for tasks, as long as one wants it.
-    pub(super) fn pull(&self, name: &str, unwanted: &AtomicBool) -> Result<Arc<Lease>, Outcome> {
+    pub(super) fn pull(
+        &self,
+        name: &str,
+        credentials: Option<&Content>,
+        unwanted: &AtomicBool,
+    ) -> Result<Arc<Lease>, Outcome> {
         let pulled = self.still_open().and_then(|()| reference(name)).and_then(|reference| {
-            let image = self.images.pull_for_task(&reference, unwanted)?;
+            let auth = credentials.map(|it| RegistryAuth::decode(&it.data)).transpose();
+            let auth =
+                auth.map_err(|err| Failed::host(format!("unreadable credentials: {err}")))?;
+            let image = self.images.pull_for_task(&reference, auth, unwanted)?;
             Ok(Arc::new(self.images.lease(image.id)?))
         });
         pulled.map_err(|failed| {

@@ -24,6 +24,7 @@ pub mod pki;
 pub mod prerequisites;
 pub mod process;
 pub mod runtime;
+pub mod sealed_copies;
 pub mod seqpacket;
 pub mod start;
 pub mod stored_level;

@@ -22,7 +22,7 @@ use crate::base::chain;
 const LOCK: &str = "lock";
 
 /// What is in a data root and in an exec root.
-const DATA: [&str; 6] = ["images", "node", "raft", "tasks", "volumes", LOCK];
+const DATA: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
 const EXEC: [&str; 18] = [
     "api.sock",
     "boot-id",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
+use crate::base::id::{ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::orchestrator::status;
 use crate::logic::store::{OWN_REQUEST, Store};
@@ -12,6 +12,7 @@ use crate::model::name::Name;
 use crate::model::network::{Network, Subnet};
 use crate::model::node::{Node, NodeDescription, NodeSpec};
 use crate::model::object::{Meta, Object};
+use crate::model::payload::FileRef;
 use crate::model::route::Source;
 use crate::model::service::{
     ContainerSpec, EndpointSpec, Labels, Mode, Mount, MountKind, OnDisconnect, Placement, Port,
@@ -131,4 +132,18 @@ pub(crate) fn task(id: u128, service: u128) -> Task {
         generic: Vec::new(),
         adopted_from: None,
     }
+}
+
+fn file_ref<Id>(id: Id, name: String) -> FileRef<Id> {
+    FileRef { id, file: name.clone(), name, uid: 0, gid: 0, mode: 0o444 }
+}
+
+/// A reference to the secret `sID`.
+pub(crate) fn secret_ref(id: u128) -> FileRef<SecretId> {
+    file_ref(SecretId::new(id), format!("s{id}"))
+}
+
+/// A reference to the config `cID`.
+pub(crate) fn config_ref(id: u128) -> FileRef<ConfigId> {
+    file_ref(ConfigId::new(id), format!("c{id}"))
 }

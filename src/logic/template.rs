@@ -3,6 +3,11 @@
 //! An action is one field of the context, or `index` of a label map. Everything else (pipes,
 //! conditions, variables) is refused when the service is made, with Docker's text.
 
+mod files;
+
+use std::borrow::Cow;
+
+pub use self::files::task_files;
 use crate::base::id::NodeId;
 use crate::model::node::NodeDescription;
 use crate::model::service::{ContainerSpec, MountKind};
@@ -32,6 +37,9 @@ pub enum TemplateError {
     /// Something that is legal in Go and not taken here.
     #[error("template: expansion:1: unexpected \"{0}\" in operand")]
     Operand(String),
+    /// `secret` or `config` names a target that the service does not have.
+    #[error("target not found: the service has no secret or config with that target")]
+    Target,
     /// The result is too long.
     #[error("template: expansion:1: the result is longer than {EXPANDED_BYTES_MAX} bytes")]
     Long,
@@ -53,30 +61,43 @@ pub struct Context<'a> {
 /// # Errors
 /// With Docker's text for what is no template.
 pub fn expand(text: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
-    let mut out = String::with_capacity(text.len());
+    let value = |action| value(action, context).map(|text| text.into_bytes().into());
+    let bytes = expand_with(text, EXPANDED_BYTES_MAX, value).map_err(|(_offset, error)| error)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Replaces each action with its `value`. An error comes with the offset of its action.
+fn expand_with<'a>(
+    text: &'a str,
+    limit: usize,
+    value: impl Fn(&'a str) -> Result<Cow<'a, [u8]>, TemplateError>,
+) -> Result<Vec<u8>, (usize, TemplateError)> {
+    let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find("{{") {
+        let offset = text.len() - rest.len() + at;
         let literal = &rest[..at];
         let inner = &rest[at + 2..];
-        let end = inner.find("}}").ok_or(TemplateError::Unclosed)?;
+        let end = inner.find("}}").ok_or((offset, TemplateError::Unclosed))?;
         let action = &inner[..end];
         let trim_left = action.starts_with("- ");
         let trim_right = action.ends_with(" -");
         // Only what stands in the template is trimmed, not what an action gave.
-        out.push_str(if trim_left { literal.trim_end_matches(SPACES) } else { literal });
+        let literal = if trim_left { literal.trim_end_matches(SPACES) } else { literal };
+        out.extend_from_slice(literal.as_bytes());
         let action = action.strip_prefix("- ").unwrap_or(action);
         let action = action.strip_suffix(" -").unwrap_or(action).trim();
-        out.push_str(&value(action, context)?);
+        out.extend_from_slice(&value(action).map_err(|error| (offset, error))?);
         rest = &inner[end + 2..];
         if trim_right {
             rest = rest.trim_start_matches(SPACES);
         }
-        if out.len() > EXPANDED_BYTES_MAX {
-            return Err(TemplateError::Long);
+        if out.len() > limit {
+            return Err((offset, TemplateError::Long));
         }
     }
-    out.push_str(rest);
-    if out.len() > EXPANDED_BYTES_MAX { Err(TemplateError::Long) } else { Ok(out) }
+    out.extend_from_slice(rest.as_bytes());
+    if out.len() > limit { Err((text.len(), TemplateError::Long)) } else { Ok(out) }
 }
 
 /// The text of each action in a template, without spaces and trim markers.

@@ -6,6 +6,7 @@
 pub mod cluster;
 pub mod cluster_trust;
 pub mod control;
+pub mod delivery;
 pub mod digest;
 pub mod dispatcher;
 pub mod engine;

@@ -42,7 +42,7 @@ impl fmt::Debug for Secret {
 }
 
 /// A config as the store holds it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
     /// The config's id.
     pub id: ConfigId,
@@ -56,6 +56,16 @@ pub struct Config {
     pub data: Vec<u8>,
     /// The data is a template (driver `golang`).
     pub templating: bool,
+}
+
+impl fmt::Debug for Config {
+    /// Omits the data, which can be large.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Config")
+            .field("id", &self.id)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
 }
 
 /// A secret or config that a container has as a file.

@@ -12,7 +12,7 @@ use crate::base::id::ResourceId;
 pub const PAYLOAD_BYTES_MAX: usize = 1_000 << 10;
 
 /// An object of a kind that only its users know (swarmkit `api/objects.proto` Resource).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resource {
     /// The resource's id.
     pub id: ResourceId,
@@ -26,6 +26,15 @@ pub struct Resource {
     pub labels: Labels,
     /// At most [`PAYLOAD_BYTES_MAX`].
     pub payload: Vec<u8>,
+}
+
+impl std::fmt::Debug for Resource {
+    /// Omits the payload, which may hold keys or registry credentials.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut out = f.debug_struct("Resource");
+        out.field("id", &self.id).field("kind", &self.kind).field("name", &self.name);
+        out.finish_non_exhaustive()
+    }
 }
 
 /// A generic resource that a node has or a task was given (swarmkit `api/types.proto`

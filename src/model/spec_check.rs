@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::delivery::{FileUse, clean_path};
 use super::hop;
 use super::image_ref::Reference;
 use super::route::{LISTENERS_MAX, Source};
 use super::service::{
-    EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode, RestartPolicy, ServiceSpec,
-    TaskSpec,
+    ContainerSpec, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
+    RestartPolicy, ServiceSpec, TaskSpec,
 };
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
@@ -147,8 +148,48 @@ fn check_task(task: &TaskSpec) -> Result<(), BadSpec> {
             ));
         }
     }
+    check_file_targets(container)?;
     check_resources(task)?;
     check_restart(&task.restart)
+}
+
+/// Checks the targets of secrets and configs.
+fn check_file_targets(container: &ContainerSpec) -> Result<(), BadSpec> {
+    let mounts: BTreeSet<String> =
+        container.mounts.iter().map(|it| clean_path(&it.target)).collect();
+    let mut taken = BTreeMap::new();
+    for file in container.files() {
+        let FileUse { kind, name, target, .. } = file;
+        let last = target.rsplit('/').next().unwrap_or_default();
+        if matches!(last, "" | ".")
+            || target.contains('\0')
+            || target.split('/').any(|it| it == "..")
+        {
+            return refuse(format!(
+                "malformed file {kind} reference, invalid target file name provided: the target \
+                 {target:?} of {kind} '{name}' must name a file and must not contain \"..\""
+            ));
+        }
+        let path = file.path();
+        if mounts.contains(&path) {
+            return refuse(format!("ContainerSpec: duplicate mount point: {path}"));
+        }
+        if let Some(other) = taken.insert(path, name) {
+            return refuse(format!(
+                "{kind} references '{other}' and '{name}' have a conflicting target: '{target}'"
+            ));
+        }
+    }
+    for (path, name) in &taken {
+        let mut parents = path.match_indices('/').map(|(at, _)| &path[..at]);
+        if let Some((parent, other)) = parents.find_map(|parent| taken.get_key_value(parent)) {
+            return refuse(format!(
+                "references '{other}' and '{name}' have a conflicting target: '{parent}' cannot be \
+                 both a file and a directory"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn check_volume(mount: &Mount) -> Result<(), BadSpec> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::name::Name;
 use super::object::Meta;
 use super::resource::Generic;
-use super::service::{Labels, Port, Service, TaskSpec};
+use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Wall};
 
@@ -70,6 +70,25 @@ impl Task {
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.desired <= TaskState::Complete
+    }
+
+    /// Whether its node may still have to start this task, which is in `state`, or a successor.
+    #[must_use]
+    pub fn may_start(&self, state: TaskState) -> bool {
+        let restarts = match self.spec.restart.condition {
+            RestartCondition::None => false,
+            RestartCondition::OnFailure => state != TaskState::Complete,
+            RestartCondition::Any => {
+                (state, self.desired) != (TaskState::Complete, TaskState::Complete)
+            }
+        };
+        self.is_wanted() && (restarts || !state.is_terminal())
+    }
+
+    /// The lowest feature level at which a node can run the task.
+    #[must_use]
+    pub fn required_level(&self) -> u32 {
+        super::schema::required_level(self).max(self.spec.container.files_level())
     }
 
     /// The task is past scheduling, so its node receives it.

@@ -73,6 +73,10 @@ impl Kind {
     pub const IMAGE_NAMES: Self = Self(80);
     /// An unpacked layer.
     pub const IMAGE_LAYER: Self = Self(81);
+    /// An encrypted secret, config or registry credential of this node's tasks.
+    pub const SEALED_COPY: Self = Self(90);
+    /// The key of those copies.
+    pub const SEALED_KEY: Self = Self(91);
     // 128–191: frames between the processes of one node.
     // 192–: what the log's entries and the snapshots hold.
     /// An entry of the store.

@@ -53,6 +53,7 @@ const TESTS: &[Test] = &[
     ("swarm_moves", || runner::each_seed("swarm_moves", MORE_SEEDS, swarm::run_moving)),
     ("swarm_ruin", || runner::each_seed("swarm_ruin", MORE_SEEDS, swarm::run_ruined)),
     ("swarm_volumes", || runner::each_seed("swarm_volumes", MORE_SEEDS, swarm::run_with_volumes)),
+    ("swarm_files", || runner::each_seed("swarm_files", MORE_SEEDS, swarm::run_with_files)),
     ("swarm_points", swarm::points::each),
     ("raft_same", || runner::same_seed_same_run("raft_same", raft_alone::run)),
     ("raft_alone", || runner::each_seed("raft_alone", RAFT_SEEDS, raft_alone::run)),

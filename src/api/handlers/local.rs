@@ -13,7 +13,11 @@ use crate::model::task::Task;
 
 /// `GET /skep/tasks`.
 pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
-    let view = view(engine)?;
+    let view = match engine.swarm() {
+        // The list shows which tasks wait for the unlock.
+        SwarmState::Locked => View { tasks: engine.local_tasks()?, ..View::default() },
+        SwarmState::Active { .. } | SwarmState::Inactive => view(engine)?,
+    };
     let service = |task: &Arc<Task>| (task.service.to_string(), task.service_name.to_string());
     Ok(Reply::json(&LocalTasks {
         hostname: engine.facts().description.hostname.clone(),

@@ -1,6 +1,6 @@
 //! Where everything lies: one type for the data root, one for the exec root.
 //!
-//! The data root survives a reboot, the exec root does not (and holds what must not reach a disk).
+//! The data root survives a reboot, the exec root does not.
 //! Both are for their owner alone, but that others may go through the exec root to the API's socket,
 //! whose own mode says who may use it.
 
@@ -103,7 +103,7 @@ impl ExecRoot {
         fs::set_permissions(path, fs::Permissions::from_mode(0o711))
             .map_err(|e| IoFailed::new("set the mode of", path, e))?;
         let root = Self(path.to_owned());
-        for dir in [root.tasks(), root.netns(), root.secrets()] {
+        for dir in [root.tasks(), root.netns()] {
             make_dir(&dir)?;
         }
         Ok(root)
@@ -149,12 +149,6 @@ impl ExecRoot {
     #[must_use]
     pub fn netns(&self) -> PathBuf {
         self.0.join("netns")
-    }
-
-    /// Secrets in plain text.
-    #[must_use]
-    pub fn secrets(&self) -> PathBuf {
-        self.0.join("secrets")
     }
 }
 

@@ -101,19 +101,21 @@ impl ImageStore {
         kept.put(&reference.name(), credentials);
     }
 
-    /// Pulls an image for a task, with the credentials that came with its service to this node.
+    /// Pulls an image for a task with the credentials that the leader `delivered`. Below feature
+    /// level 3 there are none, and those that this node's API received are used.
     ///
     /// # Errors
     /// As [`pull_for`](Self::pull_for).
     pub fn pull_for_task(
         &self,
         reference: &Reference,
+        delivered: Option<Credentials>,
         unwanted: &AtomicBool,
     ) -> Result<ImageRecord> {
-        let credentials = {
+        let credentials = delivered.or_else(|| {
             let kept = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
             kept.get(&reference.name()).cloned()
-        };
+        });
         self.pull_for(None, reference, credentials.as_ref(), unwanted, &mut |_| {})
     }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use crate::base::id::TaskId;
 use crate::base::time::Span;
+use crate::model::delivery::TaskFile;
 use crate::model::service::{ContainerSpec, LogDriver, Resources};
 
 /// What a container needs of its image.
@@ -45,6 +46,8 @@ pub enum Netns {
 pub struct ContainerInputs {
     /// What the user asked for.
     pub container: ContainerSpec,
+    /// Its secrets and configs.
+    pub files: Vec<TaskFile>,
     /// Limits.
     pub resources: Resources,
     /// Where its output goes; the default log when absent.

@@ -34,6 +34,7 @@ pub mod cgroup;
 mod copyup;
 pub mod error;
 pub mod exec;
+mod files;
 mod found;
 mod fs_timeout;
 pub mod inputs;
@@ -189,6 +190,11 @@ impl Places {
 
     fn root(&self) -> PathBuf {
         self.exec.join("rootfs")
+    }
+
+    /// The tmpfs with the task's secrets and configs.
+    fn files(&self) -> PathBuf {
+        self.exec.join("files")
     }
 
     fn shim_args(&self) -> PathBuf {

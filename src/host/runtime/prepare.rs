@@ -56,6 +56,7 @@ impl Runtime {
         hit(Point::ContainerFolders);
         volume::write_list(&places.volumes(), &volume_names(inputs, task))?;
         let (mut mounts, fills) = mounts::user_mounts(inputs, task, &self.volumes, self.can_rro)?;
+        mounts.extend(super::files::write(&places.files(), &inputs.files)?);
         hit(Point::ContainerVolumes);
         let root = places.root();
         mount_root(

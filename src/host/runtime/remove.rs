@@ -187,8 +187,9 @@ fn kill_each(pids: &[Pid], doing: &'static str) -> Result<(), RuntimeError> {
     Ok(())
 }
 
-/// Unmounts the root file system and removes the task's folder below the exec root.
+/// Unmounts the task's secrets and root file system, and removes the task's folder below the exec root.
 pub(super) fn remove_exec(places: &Places) -> Result<(), RuntimeError> {
+    unmount(&places.files())?;
     let root = places.root();
     if root.exists() {
         unmount(&root)?;

@@ -180,6 +180,9 @@ impl Manager {
                     message: "manually requested rollback".to_owned(),
                 });
                 let previous = service.previous_spec.take();
+                if let Some(previous) = &previous {
+                    self.check_rollback_files(&previous.task.container)?;
+                }
                 *previous.ok_or_else(|| {
                     CommandError::Invalid(format!(
                         "rpc error: code = FailedPrecondition desc = service {id} does not have a \
@@ -251,6 +254,7 @@ impl Manager {
         template::expand_container(&spec.task.container, None).map_err(|text| {
             CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
         })?;
+        self.check_files(&spec.task.container)?;
         let planned = &self.lead.planned;
         let wanted = replicas(&spec.mode);
         let had = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));

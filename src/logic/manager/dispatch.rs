@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::delivery::{self, Recipient, Settings};
 use super::io::{Assignments, Fence, Output};
 use super::report::Reports;
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::logic::store::{Effect, Store};
 use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::schema;
+use crate::model::delivery::{Delivery, Key, LEVEL};
 use crate::model::task::TaskState;
 
 /// What a worker knows.
@@ -29,6 +30,9 @@ struct Session {
     level: u32,
     known: BTreeMap<TaskId, TaskState>,
     changed: BTreeSet<TaskId>,
+    recipient: Recipient,
+    /// Its delivery may have changed, even if its tasks have not.
+    recheck: bool,
 }
 
 /// What all workers know.
@@ -63,6 +67,14 @@ impl Dispatch {
         }
     }
 
+    /// A worker requests secrets and configs. A request replaces the previous one.
+    pub(super) fn request(&mut self, node: NodeId, keys: Vec<Key>) {
+        if let Some(session) = self.sessions.get_mut(&node).filter(|_| !keys.is_empty()) {
+            session.recipient.requested = keys;
+            (session.recheck, self.has_news) = (true, true);
+        }
+    }
+
     /// A worker's session ended.
     pub(super) fn leave(&mut self, node: NodeId) {
         self.sessions.remove(&node);
@@ -78,6 +90,9 @@ impl Dispatch {
                 if !task.is_assigned() {
                     return;
                 }
+                if task.status.state.is_terminal() && session.recipient.has_credentials() {
+                    (session.recheck, self.has_news) = (true, true);
+                }
                 if session.known.get(&id) != Some(&task.desired) {
                     session.changed.insert(id);
                     self.has_news = true;
@@ -92,6 +107,10 @@ impl Dispatch {
                 }
             }
             None => {}
+        }
+        if delivery::concerns_all_nodes(effect) {
+            self.sessions.values_mut().for_each(|session| session.recheck = true);
+            self.has_news = true;
         }
         if let Effect::Cluster(cluster) = effect
             && (1..cluster.epoch).contains(&self.epoch)
@@ -113,6 +132,7 @@ impl Dispatch {
         if !std::mem::take(&mut self.has_news) {
             return;
         }
+        let settings = Settings::read(store);
         for (node, session) in &mut self.sessions {
             if store.index() < session.after {
                 self.has_news = true;
@@ -120,7 +140,14 @@ impl Dispatch {
             }
             let complete = std::mem::take(&mut session.fresh);
             let changed = std::mem::take(&mut session.changed);
-            if !complete && changed.is_empty() {
+            let has_tasks = complete || !changed.is_empty();
+            let recheck = std::mem::take(&mut session.recheck);
+            let (delivery, is_new) = if session.level >= LEVEL && (has_tasks || recheck) {
+                session.recipient.next(store, settings, *node, complete)
+            } else {
+                (Delivery::default(), false)
+            };
+            if !has_tasks && !is_new {
                 continue;
             }
             let (mut tasks, mut removed) = (Vec::new(), Vec::new());
@@ -140,8 +167,7 @@ impl Dispatch {
             if session.level < FEATURE_LEVEL {
                 // History that an older worker cannot decode must not block its other tasks.
                 tasks.retain(|task| {
-                    !task.status.state.is_terminal()
-                        || schema::required_level(task) <= session.level
+                    !task.status.state.is_terminal() || task.required_level() <= session.level
                 });
             }
             for id in &removed {
@@ -154,7 +180,7 @@ impl Dispatch {
             let on = tasks.iter().flat_map(|task| &task.addresses).map(|it| it.network);
             let on: BTreeSet<NetworkId> = on.collect();
             let networks = store.networks().filter(|it| on.contains(&it.id)).cloned().collect();
-            let assignments = Assignments { fence, complete, tasks, removed, networks };
+            let assignments = Assignments { fence, complete, tasks, removed, networks, delivery };
             out.push(Output::Assign { node: *node, assignments });
         }
     }

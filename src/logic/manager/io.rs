@@ -17,11 +17,12 @@ use crate::logic::mesh;
 use crate::logic::raft::io as raft;
 use crate::logic::raft::io::{Snapshot, Ticket, Write};
 use crate::model::cluster::{Cluster, ClusterSpec};
+use crate::model::delivery::{Delivery, Key};
 use crate::model::dispatcher::Dispatcher;
 use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::payload;
-use crate::model::schema::Since;
+use crate::model::schema::{Advisory, Since};
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
@@ -147,6 +148,9 @@ pub struct Report {
     pub removed: Vec<TaskId>,
     /// Tasks that ended while the worker was cut off, with the successors that it made itself.
     pub adopted: Vec<Adopted>,
+    /// Secrets and configs that the worker lacks. The leader responds in [`Assignments::delivery`].
+    #[serde(with = "Advisory::<3>")]
+    pub requested: Vec<Key>,
 }
 
 /// A task that ended while its worker was cut off from the managers, and the successors that the
@@ -248,6 +252,9 @@ pub struct Assignments {
     pub removed: Vec<TaskId>,
     /// Networks that its tasks are on.
     pub networks: Vec<Arc<Network>>,
+    /// Secrets, configs and registry credentials.
+    #[serde(with = "Advisory::<3>")]
+    pub delivery: Delivery,
 }
 
 /// Order of assignments over epochs, terms and indexes (compared in this order).

@@ -16,7 +16,7 @@ use crate::base::time::{Now, Span, Time};
 use crate::model::cluster::Cluster;
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Object, ObjectId};
-use crate::model::schema::{self, BASE_LEVEL};
+use crate::model::schema::BASE_LEVEL;
 
 /// The rollback window: how long all nodes must support a level, without interruption, before the
 /// leader raises the cluster to it.
@@ -132,13 +132,13 @@ impl Manager {
         }
         let tasks = self.lead.planned.tasks_of_node(id);
         let mut live = tasks.filter(|task| task.is_assigned() && !task.status.state.is_terminal());
-        let task = live.find(|task| schema::required_level(task) > level)?;
+        let task = live.find(|task| task.required_level() > level)?;
         Some(format!(
             "node {} supports only feature level {level}, but has a task of service {} that needs \
              level {}: upgrade skep on that node again",
             self.node_name(id),
             task.service_name,
-            schema::required_level(task)
+            task.required_level()
         ))
     }
 

@@ -318,3 +318,47 @@ fn a_rolled_back_worker_is_refused_only_while_it_has_an_unfinished_newer_task() 
         assert_eq!(lab.dispatched, expected);
     }
 }
+
+#[test]
+fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
+    let mut lab = Lab::raised();
+    lab.add_worker(2);
+    let (name, labels, data) = ("s1".to_owned(), Default::default(), b"data".to_vec());
+    let payload = super::io::Payload { name, labels, data, templating: false };
+    lab.execute(Command::CreateSecret(Box::new(payload))).unwrap();
+    let secret = lab.manager.store().secret_named("s1").unwrap().id;
+    let mut spec = fixture::spec("web", "nginx", 1);
+    spec.task.placement.constraints = vec!["node.role==worker".to_owned()];
+    let plain = Some(Box::new(spec.clone().validate().unwrap()));
+    spec.task.container.secrets = vec![fixture::secret_ref(1)];
+    spec.task.container.secrets[0].id = secret;
+    let command = Command::CreateService { spec: Box::new(spec.validate().unwrap()) };
+    let refused = lab.execute(command.clone()).unwrap_err();
+    assert!(
+        refused.contains("setting of feature level 3, but the swarm is at level 2"),
+        "{refused}"
+    );
+    let forwarded = super::wire::Asked { request: RequestId::new(1), command: command.clone() };
+    assert!(super::wire::encode_asked(&forwarded, 2).is_err(), "an older leader would accept it");
+
+    lab.manager.config.feature_level = 3;
+    lab.runs(8, 3);
+    lab.runs(9, 3);
+    lab.execute(Command::FinalizeUpgrade(3)).unwrap();
+    lab.execute(command).unwrap();
+    let Task { id, service, status, .. } = lab.only_task();
+    assert!(status.err.contains("upgrade skep on pi10"), "{status:?}");
+    lab.runs(10, 3);
+    lab.pass(SECOND);
+    assert_eq!(lab.dispatched, [id]);
+    assert!(lab.manager.session_refusal(WORKER, 2).unwrap().contains("needs level 3"));
+
+    let update = |lab: &mut Lab, spec| {
+        let version = lab.manager.store().service(service).unwrap().meta.version;
+        lab.execute(Command::UpdateService { id: service, version, spec })
+    };
+    update(&mut lab, plain).unwrap();
+    lab.execute(Command::RemoveSecret { id: secret }).unwrap();
+    let refused = update(&mut lab, None).unwrap_err();
+    assert!(refused.starts_with("cannot roll back") && refused.contains("secret not found: s1"));
+}

@@ -19,6 +19,9 @@ mod begin;
 #[cfg(test)]
 mod begin_tests;
 mod command;
+mod delivery;
+#[cfg(test)]
+mod delivery_tests;
 mod dispatch;
 mod flight;
 mod full;
@@ -271,7 +274,10 @@ impl Manager {
             Input::Health { node, state } => self.health(now, node, state),
             Input::NodeShutDown { node } => self.node_shut_down(now, node),
             Input::NodeRestarted { node } => self.lead.failover.restarted(node),
-            Input::Report { node, report } => self.report(now, node, report),
+            Input::Report { node, mut report } => {
+                self.lead.dispatch.request(node, std::mem::take(&mut report.requested));
+                self.report(now, node, report);
+            }
         }
     }
 

@@ -10,7 +10,7 @@ use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::payload::{CONFIG_BYTES_MAX, Config, SECRET_BYTES_MAX, Secret};
 use crate::model::resource::{PAYLOAD_BYTES_MAX, Resource};
-use crate::model::service::Labels;
+use crate::model::service::{ContainerSpec, Labels};
 
 /// Longest name (swarmkit `manager/controlapi/common.go`).
 const NAME_CHARS_MAX: usize = 64;
@@ -90,6 +90,29 @@ impl Manager {
         let users = self.lead.planned.services_with(ObjectId::Config(id));
         in_use("config", &old.name, users.map(|it| it.spec.name.to_string()).collect())?;
         self.remove(now, request, ObjectId::Config(id), old.meta.version)
+    }
+
+    /// Checks that the cluster can deliver the container's secrets and configs.
+    pub(super) fn check_files(&self, container: &ContainerSpec) -> Result<(), CommandError> {
+        if container.files_level() > self.log_level() {
+            return Err(self.level_too_low(container.files_level()));
+        }
+        self.lead.planned.check_files(container).map_err(|why| {
+            CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {why}"))
+        })
+    }
+
+    /// Checks that nothing which the previous spec uses has been removed since.
+    pub(super) fn check_rollback_files(
+        &self,
+        previous: &ContainerSpec,
+    ) -> Result<(), CommandError> {
+        self.lead.planned.check_files(previous).map_err(|why| {
+            CommandError::Invalid(format!(
+                "cannot roll back, because the previous spec uses something that was removed: \
+                 {why}; create it again and use 'service update' instead"
+            ))
+        })
     }
 
     /// Without a version the last one to write wins.

@@ -16,7 +16,7 @@ use crate::logic::raft::io::PROPOSAL_BYTES_MAX;
 use crate::logic::store::OWN_REQUEST;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::NodeDescription;
-use crate::model::wire::{Kind, WireError};
+use crate::model::wire::{Kind, WireError, check_level};
 
 /// The version that this release speaks.
 const VERSION: u16 = 2;
@@ -99,6 +99,13 @@ fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
 pub fn encode_asked(asked: &Asked, level: u32) -> Result<Vec<u8>, CodecError> {
+    // An older leader would accept references to secrets and configs, and never deliver them.
+    if let Command::CreateService { spec } | Command::UpdateService { spec: Some(spec), .. } =
+        &asked.command
+    {
+        check_level(spec.as_spec().task.container.files_level(), level)
+            .map_err(CodecError::Wire)?;
+    }
     encode(Kind::COMMAND, asked, level, COMMAND_BYTES_MAX)
 }
 

@@ -17,6 +17,7 @@ use crate::base::id::{
 use crate::logic::codec::{self, CodecError};
 use crate::logic::fixture;
 use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL};
+use crate::model::delivery::{Content, Delivery, Key};
 use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, Role};
 use crate::model::object::Object;
@@ -182,6 +183,7 @@ fn assignments(task: Task) -> Assignments {
         tasks: vec![Arc::new(task)],
         removed: vec![TaskId::new(9)],
         networks: vec![Arc::new(sample::network())],
+        delivery: Delivery::default(),
     }
 }
 
@@ -191,6 +193,7 @@ fn report(task: Task) -> Report {
         statuses: TASK_STATES.map(|state| (task.id, TaskStatus { state, ..status.clone() })).into(),
         cleaned: vec![TaskId::new(7)],
         removed: vec![TaskId::new(8)],
+        requested: Vec::new(),
         adopted: vec![Adopted {
             base: TaskId::new(1),
             status: Some(status.clone()),
@@ -243,6 +246,26 @@ fn level_3_messages() {
     assert!(wire::encode_assignments(&options, 2).is_err());
     golden.add("container-options", &options, wire::encode_assignments, wire::decode_assignments);
     expect_file!["../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_3_delivery() {
+    let content = |templating| Content { data: b"data"[..].into(), templating };
+    let keys = vec![Key::Secret(SecretId::new(6)), Key::Config(ConfigId::new(7))];
+    let delivery = Delivery {
+        autolock: true,
+        credentials: Some([(Key::Registry("example.org/app".to_owned()), content(false))].into()),
+        files: keys.iter().map(|key| (key.clone(), content(true))).collect(),
+        denied: vec![Key::Secret(SecretId::new(8))],
+    };
+    let plain = Assignments { tasks: Vec::new(), ..assignments(sample::task()) };
+    let response = Assignments { delivery, ..plain.clone() };
+    let request = Report { requested: keys, ..Report::default() };
+    let mut golden = Golden::new(3);
+    golden.add("assignments", &response, wire::encode_assignments, wire::decode_assignments);
+    golden.add("report", &request, wire::encode_report, wire::decode_report);
+    expect_file!["../../../tests/data/wire/delivery-level-3.txt"].assert_eq(&golden.text);
+    assert_eq!(wire::encode_assignments(&response, 2), wire::encode_assignments(&plain, 2));
 }
 
 #[test]

@@ -422,6 +422,7 @@ fn go_back(draft: &mut Draft<'_>) -> Result<(), String> {
     let service = draft.service();
     let spec = service.previous_spec.clone().ok_or("there is no previous spec")?;
     allocator::check_networks(draft.store, &spec).map_err(|error| error.to_string())?;
+    draft.store.check_files(&spec.task.container)?;
     let ports = allocator::ports(draft.store, &spec, service.id, &service.ports);
     let ports = ports.map_err(|error| error.to_string())?;
     let index = draft.index;

@@ -7,7 +7,6 @@ use super::constraint::Constraint;
 use super::{NodeInfo, TASKS_PER_NODE_MAX, platform};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Availability, Node, NodeState};
-use crate::model::schema;
 use crate::model::service::TaskSpec;
 use crate::model::task::Task;
 
@@ -60,7 +59,7 @@ impl Filter {
             Self::TaskLimit => info.tasks < TASKS_PER_NODE_MAX,
             Self::FeatureLevel => {
                 let level = info.node.feature_level();
-                level >= FEATURE_LEVEL || level >= schema::required_level(task)
+                level >= FEATURE_LEVEL || level >= task.required_level()
             }
         }
     }

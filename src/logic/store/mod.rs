@@ -8,6 +8,7 @@
 
 mod apply;
 mod feed;
+mod files;
 #[cfg(test)]
 mod golden;
 mod index;

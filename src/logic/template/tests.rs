@@ -242,3 +242,55 @@ proptest! {
         prop_assert_eq!(expand(&text, None), Ok(text));
     }
 }
+
+/// Expands `template` as the secret `s2`, or as the config `c1`, beside a binary secret `s1`.
+fn expanded_file(template: &[u8], is_secret: bool) -> Result<Vec<u8>, String> {
+    use crate::model::delivery::{Content, Contents};
+    let mut container =
+        ContainerSpec { env: vec!["A=1".into(), "A=2=3".into()], ..Default::default() };
+    container.secrets.push(fixture::secret_ref(1));
+    if is_secret {
+        container.secrets.push(fixture::secret_ref(2));
+    } else {
+        container.configs.push(fixture::config_ref(1));
+    }
+    let contents = [(&b"\xff{{raw}}"[..], false), (template, true)];
+    let contents = contents.map(|(data, templating)| Content { data: data.into(), templating });
+    let held: Contents = container.files().map(|file| file.key).zip(contents).collect();
+    let (task, description) = (task(), description());
+    let context = Context { task: &task, node: NODE, description: &description };
+    let files = super::task_files(&container, &context, &held)?;
+    assert_eq!(*files[0].data, *b"\xff{{raw}}", "only templates are expanded");
+    assert!(!format!("{files:?} {held:?}").contains("255"), "Debug omits the data");
+    Ok(files[1].data.to_vec())
+}
+
+#[test]
+fn templated_secrets_and_configs() {
+    for (template, expected) in [
+        ("a={{secret \"s1\"}};", &b"a=\xff{{raw}};"[..]),
+        ("{{ env `A` }}|{{env \"B\"}}", b"2=3|"),
+        ("{{.Service.Name}}.{{.Task.Slot}}@{{.Node.Hostname}}", b"web.4@pi"),
+        ("a \n{{- /* note */ -}}\n {{\"{{\"}}", b"a{{"),
+        ("{{config \"c1\"}}", b"{{config \"c1\"}}"),
+    ] {
+        assert_eq!(expanded_file(template.as_bytes(), false).unwrap(), expected, "{template}");
+    }
+    let huge = format!("{}{}", "x".repeat(500_000), "{{secret \"s2\"}}".repeat(9));
+    for (template, expected) in [
+        (&b"hunter2\n{{hunter2"[..], "line 2: unclosed action"),
+        (b"{{hunter2}}", "line 1: unsupported action"),
+        (b"{{.hunter2}}", "line 1: unknown field"),
+        (b"{{index .Service.Labels hunter2}}", "line 1: unsupported action"),
+        (b"\n\n{{secret \"hunter2\"}}", "line 3: target not found"),
+        (b"{{config \"s1\"}}", "line 1: target not found"),
+        (b"hunter2\xff", "it is not UTF-8 text"),
+        (huge.as_bytes(), "line 1: the result exceeds"),
+    ] {
+        let error = expanded_file(template, true).unwrap_err();
+        let start = format!("failed to expand templated secret s2: {expected}");
+        assert!(error.starts_with(&start) && !error.contains("hunter2"), "{error}");
+    }
+    let error = expanded_file(b"a {{.Nope}} b", false).unwrap_err();
+    assert_eq!(error, "failed to expand templated config c1: line 1: \"{{.Nope}}\": unknown field");
+}

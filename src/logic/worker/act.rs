@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::Worker;
+use super::files::Files;
 use super::io::{Action, Config, Outcome, Output, Prepare, Record};
 use super::machine::{Doing, Host, Machine, Wanted};
 use super::next::{Step, next};
@@ -38,6 +39,11 @@ impl Worker {
                 // Preparing writes the task's record, from which it would start after a power cut.
                 Step::Act(Doing::Prepare | Doing::Start)
                     if machine.wanted() == Wanted::Running && leaving.block(&machine.task) => {}
+                Step::Act(Doing::Prepare) if self.files.is_awaited_by(&machine.task) => {
+                    if !self.session.is_open() {
+                        self.files.explain_wait(machine, now, out);
+                    }
+                }
                 // What had the address is on its way out, and its end comes back here.
                 Step::Act(Doing::Prepare) if !take_addresses(&mut holders, *id, machine) => {}
                 Step::Wait(at) => machine.wake = Some(at),
@@ -47,7 +53,8 @@ impl Worker {
                 Step::Act(doing) => {
                     let action = match doing {
                         Doing::Prepare => {
-                            prepare(machine, now, &self.config, &self.networks, self.fence)
+                            let (config, files) = (&self.config, &self.files);
+                            prepare(machine, now, config, &self.networks, files, self.fence)
                         }
                         Doing::Start => {
                             let by = self.session.lease_over(machine);
@@ -236,16 +243,20 @@ fn prepare(
     now: Now,
     config: &Config,
     networks: &BTreeMap<NetworkId, Arc<Network>>,
+    held: &Files,
     fence: Fence,
 ) -> Option<Action> {
     let task = Arc::clone(&machine.task);
     let context =
         template::Context { task: &task, node: config.node, description: &config.description };
-    let container = match template::expand_container(&task.spec.container, Some(&context)) {
-        Ok(mut container) => {
-            container.env.extend(Generic::variables(&task.generic));
-            container
-        }
+    let expanded = template::expand_container(&task.spec.container, Some(&context));
+    let expanded = expanded.and_then(|mut container| {
+        container.env.extend(Generic::variables(&task.generic));
+        held.denial(&task).map_or(Ok(()), Err)?;
+        Ok((template::task_files(&container, &context, held.held())?, container))
+    });
+    let (files, container) = match expanded {
+        Ok(expanded) => expanded,
         Err(err) => {
             machine.set(TaskState::Rejected, now.wall, "preparing", err);
             return None;
@@ -263,7 +274,9 @@ fn prepare(
         servers: mesh::name_servers(container.dns.as_ref(), networks.iter()),
         networks,
         task: task.as_ref().clone(),
+        credentials: held.credentials(&container.image),
         container,
+        files,
         fence,
         own: machine.own,
     })))

@@ -17,6 +17,7 @@ use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::manager::io::{Assignments, Fence, Report};
 use crate::logic::mesh::{self, Facts, Links};
+use crate::model::delivery::{Content, Contents, TaskFile};
 use crate::model::network::Network;
 use crate::model::node::NodeDescription;
 use crate::model::route::{BadRoute, ListenKey, RouteTable};
@@ -212,6 +213,15 @@ pub enum Output {
         /// When it runs out.
         until: Option<Time>,
     },
+    /// Replace the encrypted copies on disk with these. Comes before an action that uses them.
+    Seal(Contents),
+    /// Log why a task cannot start.
+    Waiting {
+        /// The task.
+        task: TaskId,
+        /// The reason, which its status has too.
+        reason: String,
+    },
     /// Keep this fence: it has a newer leader than anything that was kept. At most one for each
     /// leader; answered by nothing.
     KeepFence {
@@ -273,6 +283,10 @@ pub struct Prepare {
     pub task: Task,
     /// Its container, templates replaced.
     pub container: ContainerSpec,
+    /// Its secrets and configs.
+    pub files: Vec<TaskFile>,
+    /// The encoded credentials for pulling its image.
+    pub credentials: Option<Content>,
     /// Networks it is on.
     pub networks: Vec<Network>,
     /// Its service's own name servers, where the node's resolver asks them for it.
@@ -334,4 +348,6 @@ pub struct Config {
     pub alone: bool,
     /// What an earlier run knew of the cluster's services; none where no proxy can be left of one.
     pub earlier: Option<Facts>,
+    /// The content of an earlier run's last [`Output::Seal`].
+    pub sealed: Contents,
 }

@@ -34,6 +34,9 @@
 mod act;
 mod adopt;
 mod chain;
+mod files;
+#[cfg(test)]
+mod files_tests;
 mod health;
 pub mod io;
 mod machine;
@@ -55,6 +58,7 @@ use std::sync::Arc;
 
 use self::act::PinnedAddresses;
 use self::chain::Chain;
+use self::files::Files;
 use self::io::{Config, Found, Input, Output, RefusedPort};
 use self::machine::{Doing, Host, Machine, Stopping, Wanted};
 use self::routes::Routes;
@@ -63,6 +67,7 @@ use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::manager::io::{Assignments, Fence, Report};
 use crate::logic::mesh::{Facts, Update};
+use crate::model::delivery::Contents;
 use crate::model::network::Network;
 use crate::model::task::TaskState;
 
@@ -91,6 +96,7 @@ pub struct Worker {
     /// Epoch and term of the highest fence that was kept.
     kept_fence: (u64, u64),
     routes: Routes,
+    files: Files,
     /// The table is not sent before this time or the first assignments.
     hold: Option<Time>,
     report: Report,
@@ -116,6 +122,7 @@ impl Worker {
             tasks,
             networks,
             routes: Routes::new(held, earlier.unwrap_or_default()),
+            files: Files::new(std::mem::take(&mut config.sealed)),
             hold: held.then(|| now.mono + TABLE_HOLD),
             report: Report::default(),
             config,
@@ -157,9 +164,11 @@ impl Worker {
         self.settle(now);
         self.succeed(now);
         self.free_ended();
+        self.files.reconcile(&self.tasks, out);
         self.route(now, out);
         // A task that turns out to be impossible is cleaned up in a second pass.
         if self.act(now, out) {
+            self.files.reconcile(&self.tasks, out);
             self.route(now, out);
             self.act(now, out);
         }
@@ -197,6 +206,12 @@ impl Worker {
         self.routes.facts()
     }
 
+    /// The secrets, configs and registry credentials that it holds in memory.
+    #[must_use]
+    pub const fn held(&self) -> &Contents {
+        self.files.held()
+    }
+
     /// The highest fence that was accepted.
     #[must_use]
     pub const fn fence(&self) -> Fence {
@@ -214,11 +229,12 @@ impl Worker {
         self.tasks.values().map(current).collect()
     }
 
-    fn assignments(&mut self, now: Now, assignments: Assignments, out: &mut Vec<Output>) {
+    fn assignments(&mut self, now: Now, mut assignments: Assignments, out: &mut Vec<Output>) {
         if !self.accepts(&assignments) {
             return;
         }
         self.fence = assignments.fence;
+        self.files.receive(&mut assignments);
         let leader = (self.fence.epoch, self.fence.term);
         // Where no other manager is, there is none to be refused.
         if leader > self.kept_fence && !self.session.is_alone() {
@@ -271,6 +287,7 @@ impl Worker {
     fn removed(&mut self, now: Now) {
         self.session.begin();
         self.hold = None;
+        self.files.clear();
         self.routes.hear(Update { complete: true, ..Update::default() });
         // What does not run and was left alone so far is left alone: to stop it would be to remove it.
         let of_use = |it: &&mut Machine| it.assigned || it.host == Host::Running;
@@ -400,6 +417,7 @@ impl Worker {
             return;
         }
         self.tell_chains();
+        self.report.requested = self.files.request(&self.tasks);
         let told = |machine: &Machine| {
             machine.assigned && machine.own.is_none() && machine.wanted() != Wanted::Gone
         };
@@ -441,8 +459,9 @@ mod network_tests {
     fn a_network_that_is_no_more_is_known_while_a_task_here_is_on_it() {
         let (node, description) = (NodeId::new(1), NodeDescription::default());
         let (found, fence) = (Vec::new(), Fence::default());
-        let (alone, earlier) = (false, None);
-        let config = Config { node, description, seed: [0; 32], found, fence, alone, earlier };
+        let (alone, earlier, sealed) = (false, None, Contents::new());
+        let config =
+            Config { node, description, seed: [0; 32], found, fence, alone, earlier, sealed };
         let now = Now { mono: Time(1), wall: Wall(1) };
         let mut worker = Worker::new(config, now);
         let mut assign = |networks: &[u128], tasks: Vec<Task>| {
@@ -455,6 +474,7 @@ mod network_tests {
                     tasks: tasks.into_iter().map(Arc::new).collect(),
                     removed: Vec::new(),
                     networks: networks.map(Arc::new).collect(),
+                    delivery: Default::default(),
                 }),
                 &mut Vec::new(),
             );

@@ -74,7 +74,16 @@ struct Lab {
 pub(super) fn config(found: Vec<Found>, fence: Fence) -> Config {
     let description = NodeDescription { hostname: "pi".to_owned(), ..Default::default() };
     let (node, alone, earlier) = (NodeId::new(7), false, None);
-    Config { node, description, seed: [0; 32], found, fence, alone, earlier }
+    Config {
+        node,
+        description,
+        seed: [0; 32],
+        found,
+        fence,
+        alone,
+        earlier,
+        sealed: Default::default(),
+    }
 }
 
 pub(super) fn fence(index: u64) -> Fence {
@@ -166,6 +175,7 @@ impl Lab {
                 Output::Unwanted { task } => {
                     writeln!(self.text, "{}: unwanted", name(task)).unwrap();
                 }
+                Output::Seal(_) | Output::Waiting { .. } => unreachable!("no task here has files"),
                 Output::KeepFence { fence } => {
                     writeln!(self.text, "keep fence {}.{}", fence.epoch, fence.term).unwrap();
                 }
@@ -229,7 +239,8 @@ impl Lab {
         let tasks = tasks.iter().map(|id| Arc::new(self.tasks[id].clone())).collect();
         let networks = vec![Arc::new(network()), Arc::new(fixture::network(2, "back", 24))];
         let fence = self.fence;
-        let assignments = Assignments { fence, complete, tasks, removed, networks };
+        let assignments =
+            Assignments { fence, complete, tasks, removed, networks, delivery: Default::default() };
         self.step(Input::Assignments(assignments));
     }
 

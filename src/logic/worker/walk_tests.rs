@@ -130,6 +130,7 @@ impl World {
                 Output::Probe { task, .. } => self.probe(task),
                 // Nothing that is prepared here waits for an image.
                 Output::Unwanted { .. } => {}
+                Output::Seal(_) | Output::Waiting { .. } => unreachable!("no task here has files"),
                 Output::KeepFence { fence } => assert!(fence.term <= 1, "{fence:?}"),
                 Output::Lease { until } => {
                     self.lease = until.expect("there are other managers");
@@ -272,7 +273,8 @@ impl World {
         self.over.extend(over.map(|task| task.id));
         let networks = vec![Arc::new(network())];
         let fence = fence(self.index);
-        let assignments = Assignments { fence, complete, tasks, removed, networks };
+        let assignments =
+            Assignments { fence, complete, tasks, removed, networks, delivery: Default::default() };
         self.step(Input::Assignments(assignments));
     }
 

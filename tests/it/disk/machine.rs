@@ -182,7 +182,7 @@ fn roots_are_made_for_their_owner_alone_and_bad_places_are_refused() {
     let dir = TempDir::new();
     let root = DataRoot::prepare(&dir.0.join("lib/skep")).unwrap();
     let exec = ExecRoot::prepare(&dir.0.join("run/skep")).unwrap();
-    for path in [root.path().to_owned(), root.raft(), root.images(), exec.tasks(), exec.secrets()] {
+    for path in [root.path().to_owned(), root.raft(), root.images(), exec.tasks(), exec.netns()] {
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o700, "{}", path.display());
     }

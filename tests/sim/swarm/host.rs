@@ -8,6 +8,7 @@ use skep::base::time::{Span, Time, Wall};
 use skep::logic::manager::io::Fence;
 use skep::logic::worker::io::{Action, Exit, Found, FoundContainer, Outcome, Prepare, Record};
 use skep::logic::worker::{Check, shim_grace};
+use skep::model::delivery::Contents;
 use skep::model::task::Task;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +48,8 @@ pub(crate) struct Host {
     pub boot: u64,
     /// The fence that is kept beside the folders.
     pub fence: Fence,
+    /// The sealed copies on its disk.
+    pub sealed: Contents,
     pids: u32,
 }
 

@@ -70,6 +70,8 @@ pub(crate) struct Machine {
     pub waiting: BTreeMap<RequestId, usize>,
     pub saving: bool,
     pub identities: u128,
+    /// The highest level that its release supports.
+    pub feature_level: u32,
 }
 
 impl Machine {
@@ -102,6 +104,7 @@ impl Machine {
             waiting: BTreeMap::new(),
             saving: false,
             identities: 0,
+            feature_level: 1,
         }
     }
 
@@ -113,6 +116,7 @@ impl Machine {
             platform,
             nano_cpus: 4_000_000_000,
             memory_bytes: 4 << 30,
+            feature_level: Some(self.feature_level).filter(|level| *level > 1),
             ..NodeDescription::default()
         }
     }
@@ -135,6 +139,7 @@ impl Machine {
             found: self.host.found(),
             fence: self.host.fence(),
             alone,
+            sealed: self.host.sealed.clone(),
             // Only a daemon that ended in order has kept it.
             earlier: Some(std::mem::take(&mut self.known))
                 .filter(|_| rng.one_in(2))
@@ -154,7 +159,7 @@ impl Machine {
             report_batch: Span::from_millis(100),
             snapshot_after_bytes: SNAPSHOT_BYTES,
             advertise: self.advertise(),
-            feature_level: 1,
+            feature_level: self.feature_level,
             timing: Timing::default(),
         };
         let recovered = self.disk.recover();

@@ -4,6 +4,7 @@
 mod act;
 mod client;
 mod events;
+mod files;
 mod host;
 mod machine;
 mod moves;
@@ -171,6 +172,8 @@ struct Also {
     ruin: bool,
     /// Services have named volumes.
     volumes: bool,
+    /// Services have secrets, configs and registry credentials.
+    files: bool,
 }
 
 /// One run.
@@ -185,12 +188,17 @@ pub(crate) fn run_moving(options: &Options) -> Ran {
 
 /// One run in which a majority is lost for good.
 pub(crate) fn run_ruined(options: &Options) -> Ran {
-    run_with(options, Also { moves: options.seed.is_multiple_of(4), ruin: true, volumes: false })
+    run_with(options, Also { moves: options.seed.is_multiple_of(4), ruin: true, ..Also::default() })
 }
 
 /// One run in which services keep data in volumes.
 pub(crate) fn run_with_volumes(options: &Options) -> Ran {
     run_with(options, Also { volumes: true, ..Also::default() })
+}
+
+/// One run in which services use secrets, configs and registry credentials.
+pub(crate) fn run_with_files(options: &Options) -> Ran {
+    run_with(options, Also { files: true, ..Also::default() })
 }
 
 fn run_with(options: &Options, also: Also) -> Ran {
@@ -252,6 +260,7 @@ impl World {
             data: volumes::Data::default(),
         };
         for machine in 0..world.machines.len() {
+            world.machines[machine].feature_level = world.feature_level();
             world.up(machine);
         }
         for fault in 0..world.plan.len() {
@@ -371,6 +380,7 @@ impl World {
                 || self.machines.iter().filter(|it| it.can_manage).count() == 1;
             assert!(held, "invariant_fences_only_grow: {machine} {before:?}");
         }
+        self.invariant_a_node_holds_only_files_that_its_tasks_use(machine);
         self.worker_outputs(machine, out);
         let now = self.now;
         self.machines[machine].note_deadline(now);

@@ -39,6 +39,8 @@ const fn worker_point(output: &wio::Output) -> &'static str {
         wio::Output::Report(_) => "report",
         wio::Output::Lease { .. } => "lease",
         wio::Output::KeepFence { .. } => "keep fence",
+        wio::Output::Seal(_) => "seal",
+        wio::Output::Waiting { .. } => "waiting",
     }
 }
 
@@ -109,6 +111,7 @@ impl World {
                 }
             }
             mio::Output::Assign { node, assignments } => {
+                self.invariant_a_node_receives_only_what_its_tasks_use(machine, node, &assignments);
                 let to = self.machines.iter().position(|it| it.id == node);
                 if let Some(to) = to {
                     self.say_down(machine, to, Word::Assign(assignments));
@@ -227,6 +230,9 @@ impl World {
         match output {
             wio::Output::Act { task, action, record } => {
                 trace!(self.now, "{machine} {} {task}{}", act_point(&action), of(&action));
+                if let Action::Prepare(prepare) = &action {
+                    self.invariant_a_task_is_prepared_with_its_files(prepare);
+                }
                 // Signals touch no disk and have a lane of their own, so nothing holds them up.
                 let signal = matches!(action, Action::Stop | Action::Kill) && record.is_none();
                 let hangs = self.faults && !signal && self.rng.one_in(80);
@@ -253,6 +259,8 @@ impl World {
             }
             wio::Output::Report(report) => self.say_up(machine, Word::Report(report)),
             wio::Output::Lease { until } => self.renew_lease(machine, until),
+            wio::Output::Seal(contents) => self.machines[machine].host.sealed = contents,
+            wio::Output::Waiting { .. } => count(&mut self.counts, "waits for files", 1),
             wio::Output::KeepFence { fence } => {
                 let kept = &mut self.machines[machine].host.fence;
                 assert!(fence >= *kept, "invariant_fences_only_grow: {kept:?} {fence:?}");

@@ -86,7 +86,7 @@ impl World {
         self.after(PING, Event::Ping(machine, number));
         self.tell_manager(
             manager,
-            mio::Input::WorkerJoined { node, description, feature_level: 1 },
+            mio::Input::WorkerJoined { node, description, feature_level: self.feature_level() },
         );
     }
 

@@ -40,6 +40,7 @@ impl World {
             && self.truth.store.services().all(|service| self.is_service_settled(service))
             && self.nothing_else_runs()
             && self.nothing_sick_serves()
+            && self.files_are_delivered()
     }
 
     fn managers_agree(&self) -> bool {
@@ -210,6 +211,7 @@ impl World {
             && self.runs_len() == 0
             && self.machines.iter().all(|it| it.host.folders.is_empty())
             && self.managers_agree()
+            && self.files_are_delivered()
     }
 
     pub(super) fn remove_all(&mut self) {

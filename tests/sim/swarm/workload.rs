@@ -55,6 +55,9 @@ impl World {
         if first.is_some() && self.rng.one_in(2) {
             return first;
         }
+        if self.also.files && self.rng.one_in(4) {
+            return Some(self.files_command());
+        }
         let services: Vec<Arc<Service>> = self.truth.store.services().cloned().collect();
         match self.rng.below(24) {
             0..=4 if services.len() < SERVICES_MAX => Some(self.create()),
@@ -103,6 +106,9 @@ impl World {
         let port = if self.rng.one_in(3) { 8_000 + u16::try_from(number).unwrap() } else { 0 };
         let mut spec = spec(&format!("s{number}"), image, mode, port);
         spec.task.networks = self.attached();
+        if self.also.files {
+            self.choose_files(&mut spec.task.container);
+        }
         if self.also.volumes {
             volumes::add_volume(&mut spec, number);
         }
@@ -181,7 +187,12 @@ impl World {
         let zone = format!("node.labels.zone==z{}", self.more.below(3));
         let place = self.more.below(6);
         let mode = service.spec.mode;
+        let mut container = service.spec.task.container.clone();
+        if self.also.files {
+            self.choose_files(&mut container);
+        }
         update(service, |spec| {
+            spec.task.container = container;
             match place {
                 0 => spec.task.placement.constraints = vec![zone],
                 1 => spec.task.placement.constraints.clear(),
@@ -303,10 +314,11 @@ impl World {
     }
 
     fn make_payload(&mut self) -> Command {
+        let name = format!("p{}", self.rng.below(4));
         let payload = Box::new(Payload {
-            name: format!("p{}", self.rng.below(4)),
+            data: if self.also.files { name.clone().into_bytes() } else { vec![1; 10] },
+            name,
             labels: BTreeMap::new(),
-            data: vec![1; 10],
             templating: false,
         });
         if self.rng.one_in(2) {

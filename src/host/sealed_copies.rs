@@ -1,0 +1,243 @@
+//! Encrypted copies of the secrets, configs and credentials that this node's tasks use, so that
+//! the tasks can restart after a reboot without a manager.
+//!
+//! Each copy is one file in `DATA_ROOT/sealed`. Their key is `DATA_ROOT/node/sealed.key`. Both exist
+//! only while there is a copy.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use ring::digest::{SHA256, digest};
+
+use super::disk::IoFailed;
+use super::disk::ledger::{self, LedgerError};
+use super::disk::sealed::{Sealed, Secret};
+use crate::base::chain;
+use crate::model::delivery::{Content, Contents, Key};
+use crate::model::wire::Kind;
+
+const VERSION: u16 = 1;
+const PURPOSE: &[u8] = b"skep sealed copy 1";
+
+/// The copies of one node.
+#[derive(Debug)]
+pub struct SealedCopies {
+    directory: PathBuf,
+    key_file: PathBuf,
+    /// What the disk should hold, until it does.
+    pending: Mutex<Option<Contents>>,
+    /// What the disk holds. Locked during I/O.
+    written: Mutex<Contents>,
+}
+
+impl SealedCopies {
+    /// Performs no I/O.
+    #[must_use]
+    pub fn new(data_root: &Path) -> Self {
+        Self {
+            directory: data_root.join("sealed"),
+            key_file: data_root.join("node/sealed.key"),
+            pending: Mutex::default(),
+            written: Mutex::default(),
+        }
+    }
+
+    /// Reads the copies. Deletes those that cannot be read, which a manager will send again.
+    #[must_use]
+    pub fn load(&self) -> Contents {
+        let mut written = lock(&self.written);
+        written.clear();
+        let secret = self.read_secret().ok().flatten();
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            let path = entry.path();
+            match secret.as_ref().and_then(|secret| read_copy(&path, secret)) {
+                Some((key, content)) if path == self.path(&key) => {
+                    drop(written.insert(key, content))
+                }
+                Some(_) | None => {
+                    log::warn!("removing the unreadable sealed copy {}", path.display());
+                    if let Err(err) = ledger::remove(&path) {
+                        log::warn!("{}", chain::text(&err));
+                    }
+                }
+            }
+        }
+        written.clone()
+    }
+
+    /// Sets what the next [`flush`](Self::flush) puts on the disk. Never waits for I/O.
+    pub fn set(&self, contents: Contents) {
+        *lock(&self.pending) = Some(contents);
+    }
+
+    /// Makes the disk match the last [`set`](Self::set). After a failure, the next call tries again.
+    pub fn flush(&self) {
+        let mut written = lock(&self.written);
+        let Some(wanted) = lock(&self.pending).take() else { return };
+        if let Err(err) = self.reconcile(&mut written, &wanted) {
+            let err = chain::text(&err);
+            log::warn!(
+                "cannot update the sealed copies that tasks need for an offline reboot: {err}"
+            );
+            lock(&self.pending).get_or_insert(wanted);
+        }
+    }
+
+    /// Deletes all copies and their key, and cancels a pending write.
+    ///
+    /// # Errors
+    /// When a file cannot be removed.
+    pub fn clear(&self) -> Result<(), LedgerError> {
+        let mut written = lock(&self.written);
+        *lock(&self.pending) = None;
+        self.remove_all(&mut written)
+    }
+
+    fn reconcile(&self, written: &mut Contents, wanted: &Contents) -> Result<(), LedgerError> {
+        if wanted.is_empty() {
+            return self.remove_all(written);
+        }
+        let unwanted: Vec<Key> =
+            written.keys().filter(|it| !wanted.contains_key(it)).cloned().collect();
+        for key in unwanted {
+            ledger::remove(&self.path(&key))?;
+            written.remove(&key);
+        }
+        let secret = self.secret(written)?;
+        for (key, content) in wanted {
+            if written.get(key) != Some(content) {
+                let path = self.path(key);
+                let sealed = secret.seal(PURPOSE, b"", &plain_text(key, content, &path)?);
+                ledger::write(&path, Kind::SEALED_COPY, VERSION, &sealed)?;
+                written.insert(key.clone(), content.clone());
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_all(&self, written: &mut Contents) -> Result<(), LedgerError> {
+        // The key goes first: without it, the copies are useless even if their removal is lost.
+        if self.key_file.exists() {
+            ledger::remove(&self.key_file)?;
+        }
+        written.clear();
+        match fs::remove_dir_all(&self.directory) {
+            Err(err) if err.kind() != io::ErrorKind::NotFound => {
+                Err(IoFailed::new("remove", &self.directory, err).into())
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// The key of the existing copies. Creates a key and the directory for the first copy.
+    fn secret(&self, written: &mut Contents) -> Result<Secret, LedgerError> {
+        if !written.is_empty()
+            && let Ok(Some(secret)) = self.read_secret()
+        {
+            return Ok(secret);
+        }
+        self.remove_all(written)?;
+        let parent = self.directory.parent().unwrap_or(&self.directory);
+        let created = DirBuilder::new().mode(0o700).create(&self.directory);
+        created
+            .and_then(|()| File::open(parent)?.sync_all())
+            .map_err(|err| IoFailed::new("create", &self.directory, err))?;
+        let secret = Secret::draw();
+        ledger::write(&self.key_file, Kind::SEALED_KEY, VERSION, secret.bytes())?;
+        Ok(secret)
+    }
+
+    fn read_secret(&self) -> Result<Option<Secret>, LedgerError> {
+        Ok(ledger::read(&self.key_file, Kind::SEALED_KEY, VERSION)?.map(Secret::new))
+    }
+
+    fn path(&self, key: &Key) -> PathBuf {
+        self.directory.join(match key {
+            Key::Secret(id) => format!("secret-{id}"),
+            Key::Config(id) => format!("config-{id}"),
+            // A repository's name can be longer than a file's.
+            Key::Registry(name) => {
+                let hash = digest(&SHA256, name.as_bytes());
+                let hex: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+                format!("registry-{hex}")
+            }
+        })
+    }
+}
+
+fn plain_text(key: &Key, content: &Content, path: &Path) -> Result<Vec<u8>, IoFailed> {
+    postcard::to_stdvec(&(key, content))
+        .map_err(|err| IoFailed::new("encode", path, io::Error::other(err)))
+}
+
+fn read_copy(path: &Path, secret: &Secret) -> Option<(Key, Content)> {
+    let sealed: Sealed = ledger::read(path, Kind::SEALED_COPY, VERSION).ok()??;
+    postcard::from_bytes(&secret.open(PURPOSE, b"", &sealed)?).ok()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::{ConfigId, SecretId};
+
+    fn contents() -> Contents {
+        let long_name = format!("example.org/{}", "a".repeat(243));
+        let keys = [
+            Key::Secret(SecretId::new(1)),
+            Key::Config(ConfigId::new(1)),
+            Key::Registry(long_name),
+        ];
+        keys.map(|key| (key, Content { data: b"hunter2"[..].into(), templating: true })).into()
+    }
+
+    #[test]
+    fn the_format_is_frozen() {
+        let (key, content) = contents().pop_first().unwrap();
+        let text = plain_text(&key, &content, Path::new("")).unwrap();
+        let sealed = Secret::new([7; 32]).seal_with([0x22; 32], PURPOSE, b"", &text);
+        let frames = [
+            crate::model::wire::encode(Kind::SEALED_KEY, VERSION, &[7u8; 32], 1_024),
+            crate::model::wire::encode(Kind::SEALED_COPY, VERSION, &sealed, 1_024),
+        ];
+        let hex =
+            |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        expect_test::expect_file!["../../tests/data/wire/sealed-copy-1.hex"]
+            .assert_eq(&frames.map(|frame| hex(frame.unwrap()) + "\n").concat());
+    }
+
+    #[test]
+    fn copies_survive_a_restart_a_failed_write_and_a_damaged_neighbour() {
+        let root = std::env::temp_dir().join(format!("skep-sealed-{}", std::process::id()));
+        fs::create_dir_all(&root).unwrap();
+        let (copies, mut wanted) = (SealedCopies::new(&root), contents());
+        copies.set(wanted.clone());
+        copies.flush();
+        assert!(!copies.key_file.exists(), "its directory is missing");
+        fs::create_dir(root.join("node")).unwrap();
+        copies.flush();
+        assert_eq!(SealedCopies::new(&root).load(), wanted);
+
+        let damaged = copies.path(&wanted.pop_first().unwrap().0);
+        fs::write(&damaged, "damaged").unwrap();
+        assert_eq!(copies.load(), wanted);
+        assert!(!damaged.exists());
+        wanted.pop_first();
+        wanted.first_entry().unwrap().get_mut().data = b"changed"[..].into();
+        copies.set(wanted.clone());
+        copies.flush();
+        assert_eq!(SealedCopies::new(&root).load(), wanted);
+
+        copies.set(contents());
+        copies.clear().unwrap();
+        copies.flush();
+        assert!(!copies.key_file.exists() && !copies.directory.exists());
+        fs::remove_dir_all(&root).unwrap();
+    }
+}

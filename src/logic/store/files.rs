@@ -1,0 +1,47 @@
+//! Resolves references to secrets, configs and registry credentials.
+
+use std::collections::BTreeSet;
+
+use super::Store;
+use crate::model::delivery::{Key, TASK_FILES_BYTES_MAX};
+use crate::model::registry_auth;
+use crate::model::service::ContainerSpec;
+
+impl Store {
+    /// The data that `key` refers to, and whether it is a template.
+    #[must_use]
+    pub fn content(&self, key: &Key) -> Option<(&[u8], bool)> {
+        match key {
+            Key::Secret(id) => self.secret(*id).map(|it| (&it.data[..], it.templating)),
+            Key::Config(id) => self.config(*id).map(|it| (&it.data[..], it.templating)),
+            Key::Registry(name) => {
+                self.resource_named(registry_auth::KIND, name).map(|it| (&it.payload[..], false))
+            }
+        }
+    }
+
+    /// Checks that the container's secrets and configs exist and are not too large together.
+    ///
+    /// # Errors
+    /// With swarmkit's text for those that are missing.
+    pub fn check_files(&self, container: &ContainerSpec) -> Result<(), String> {
+        for kind in ["secret", "config"] {
+            let files = container.files().filter(|file| file.kind == kind);
+            let missing = files.filter(|file| self.content(&file.key).is_none());
+            let names = Vec::from_iter(missing.map(|file| file.name).collect::<BTreeSet<_>>());
+            if !names.is_empty() {
+                let plural = if names.len() > 1 { "s" } else { "" };
+                return Err(format!("{kind}{plural} not found: {}", names.join(", ")));
+            }
+        }
+        let contents = container.files().filter_map(|file| self.content(&file.key));
+        let bytes = contents.fold(0, |sum: usize, (data, _)| sum.saturating_add(data.len()));
+        if bytes > TASK_FILES_BYTES_MAX {
+            return Err(format!(
+                "the secrets and configs of one task have {bytes} bytes, and the limit is \
+                 {TASK_FILES_BYTES_MAX}; put large files into the image or a volume"
+            ));
+        }
+        Ok(())
+    }
+}

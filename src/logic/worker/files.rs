@@ -1,0 +1,152 @@
+//! The secrets, configs and registry credentials that the worker holds.
+//!
+//! The worker requests the secrets and configs that its tasks lack, one request at a time, and
+//! drops each when no task may start with it. A container has its own copy of its files, so a task
+//! needs them only to be prepared.
+//!
+//! **Invariant:** a task is never prepared without all of its files.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::io::Output;
+use super::machine::Machine;
+use crate::base::id::TaskId;
+use crate::base::time::Now;
+use crate::logic::manager::io::Assignments;
+use crate::model::delivery::{Content, Contents, Delivery, Key};
+use crate::model::registry_auth;
+use crate::model::task::{Task, TaskState};
+
+/// Keys in one request; the others follow in later ones.
+const REQUEST_KEYS_MAX: usize = 1_024;
+
+/// What the worker holds.
+#[derive(Debug, Default)]
+pub(super) struct Files {
+    held: Contents,
+    /// What the last [`Output::Seal`] contained.
+    sealed: Contents,
+    autolock: bool,
+    /// A request awaits its response.
+    requesting: bool,
+    /// What the leader denied since it last assigned a task.
+    denied: BTreeSet<Key>,
+}
+
+impl Files {
+    /// Starts with the copies that an earlier run sealed.
+    pub(super) fn new(sealed: Contents) -> Self {
+        Self { held: sealed.clone(), sealed, ..Self::default() }
+    }
+
+    pub(super) const fn held(&self) -> &Contents {
+        &self.held
+    }
+
+    /// Applies the delivery of accepted assignments.
+    pub(super) fn receive(&mut self, assignments: &mut Assignments) {
+        let Delivery { autolock, credentials, files, denied } =
+            std::mem::take(&mut assignments.delivery);
+        self.autolock = autolock;
+        if assignments.complete || !files.is_empty() || !denied.is_empty() {
+            self.requesting = false;
+        }
+        if assignments.complete || !assignments.tasks.is_empty() {
+            self.denied.clear();
+        }
+        if assignments.complete || credentials.is_some() {
+            self.held.retain(|key, _| !matches!(key, Key::Registry(_)));
+        }
+        self.held.extend(credentials.into_iter().flatten().chain(files));
+        self.denied.extend(denied);
+    }
+
+    /// Drops everything, because the node was removed from the cluster.
+    pub(super) fn clear(&mut self) {
+        self.held.clear();
+    }
+
+    /// Drops the files that no task needs, and updates the sealed copies.
+    pub(super) fn reconcile(&mut self, tasks: &BTreeMap<TaskId, Machine>, out: &mut Vec<Output>) {
+        if !self.held.is_empty() {
+            let needed = keys(tasks.values());
+            self.held.retain(|key, _| matches!(key, Key::Registry(_)) || needed.contains(key));
+        }
+        let none = Contents::new();
+        let wanted = if self.autolock { &none } else { &self.held };
+        if !is_same(wanted, &self.sealed) {
+            self.sealed = wanted.clone();
+            out.push(Output::Seal(self.sealed.clone()));
+        }
+    }
+
+    /// The keys to request from the leader; none while a request is outstanding.
+    pub(super) fn request(&mut self, tasks: &BTreeMap<TaskId, Machine>) -> Vec<Key> {
+        if self.requesting {
+            return Vec::new();
+        }
+        let needed = keys(tasks.values().filter(|machine| !machine.is_over())).into_iter();
+        let missing =
+            needed.filter(|key| !self.held.contains_key(key) && !self.denied.contains(key));
+        let missing: Vec<Key> = missing.take(REQUEST_KEYS_MAX).collect();
+        self.requesting = !missing.is_empty();
+        missing
+    }
+
+    /// Whether the task has to wait for a file. One that the leader denied will not come.
+    pub(super) fn is_awaited_by(&self, task: &Task) -> bool {
+        let files = task.spec.container.files();
+        let mut missing = files.filter(|file| !self.held.contains_key(&file.key)).peekable();
+        missing.peek().is_some() && missing.all(|file| !self.denied.contains(&file.key))
+    }
+
+    /// Records why a task cannot start without a manager.
+    pub(super) fn explain_wait(&self, machine: &mut Machine, now: Now, out: &mut Vec<Output>) {
+        let container = &machine.task.spec.container;
+        let Some(file) = container.files().find(|file| !self.held.contains_key(&file.key)) else {
+            return;
+        };
+        let reason = format!(
+            "waiting for a manager to send {} {}: this node has no copy (none is kept with \
+             autolock); start or unlock a manager",
+            file.kind, file.name
+        );
+        if machine.status.err != reason {
+            // After a reboot the state may already be `running`, and states never go back.
+            let state = machine.status.state.max(TaskState::Preparing);
+            machine.set(state, now.wall, "preparing", reason.clone());
+            machine.status.pid = 0;
+            out.push(Output::Waiting { task: machine.task.id, reason });
+        }
+    }
+
+    /// The credentials for pulling `image`.
+    pub(super) fn credentials(&self, image: &str) -> Option<Content> {
+        self.held.get(&Key::Registry(registry_auth::resource_name(image)?)).cloned()
+    }
+
+    /// The first of the task's files that the leader denied, as an error for the user.
+    pub(super) fn denial(&self, task: &Task) -> Option<String> {
+        let mut files = task.spec.container.files();
+        let file =
+            files.find(|it| self.denied.contains(&it.key) && !self.held.contains_key(&it.key))?;
+        Some(format!(
+            "{0} not found: {1}; update the service to use another {0}",
+            file.kind, file.name
+        ))
+    }
+}
+
+/// The secrets and configs that these tasks, or successors made without a manager, may start with.
+fn keys<'a>(machines: impl Iterator<Item = &'a Machine>) -> BTreeSet<Key> {
+    let live = machines.filter(|it| !it.gone && it.task.may_start(it.status.state));
+    live.flat_map(|it| it.task.spec.container.files()).map(|file| file.key).collect()
+}
+
+/// Compares without reading secrets and configs, which never change.
+fn is_same(left: &Contents, right: &Contents) -> bool {
+    let same = |((key, one), (other_key, other)): ((&Key, &Content), (&Key, &Content))| {
+        key == other_key && (!matches!(key, Key::Registry(_)) || one == other)
+    };
+    left.len() == right.len() && left.iter().zip(right).all(same)
+}
