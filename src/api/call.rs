@@ -80,6 +80,19 @@ impl<'a> Call<'a> {
         decode_json(&self.json_bytes()?)
     }
 
+    /// As [`json`](Self::json), for a body with a secret or a password. The decoder's own errors quote
+    /// values, so only their position is reported.
+    ///
+    /// # Errors
+    /// When it is not JSON of that shape.
+    pub fn confidential_json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
+        serde_json::from_slice(&self.json_bytes()?).map_err(|error| {
+            let what = if error.is_data() { "a value of the wrong type" } else { "syntax error" };
+            let (line, column) = (error.line(), error.column());
+            ApiError::invalid(format!("invalid JSON: {what} at line {line} column {column}"))
+        })
+    }
+
     /// The body for [`decode_json`]; an empty object when there is none.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! From method and path to what is asked for: one match. Pure.
 
+use crate::model::payload::PayloadKind::{self, Config, Secret};
+
 /// What is asked for. Names are as in the path, decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route<'a> {
@@ -81,6 +83,22 @@ pub enum Route<'a> {
     NetworksPrune,
     /// `DELETE /networks/{id}`
     NetworkRemove(&'a str),
+    /// `GET /secrets`, `GET /configs`
+    Payloads(PayloadKind),
+    /// `GET /secrets/{id}`, `GET /configs/{id}`
+    Payload(PayloadKind, &'a str),
+    /// `/secrets/create`, `/configs/create`
+    PayloadCreate(PayloadKind),
+    /// `/secrets/{id}/update`, `/configs/{id}/update`
+    PayloadUpdate(PayloadKind, &'a str),
+    /// `DELETE /secrets/{id}`, `DELETE /configs/{id}`
+    PayloadRemove(PayloadKind, &'a str),
+    /// `/skep/secrets/{id}/compare`, which Docker does not have
+    SecretCompare(&'a str),
+    /// `POST /skep/registry-auth`, which Docker does not have
+    RegistryAuthUpdate,
+    /// `DELETE /skep/registry-auth`, which Docker does not have
+    RegistryAuthRemove,
     /// `/images/json`
     Images,
     /// `/images/create`
@@ -116,11 +134,10 @@ pub enum Route<'a> {
 }
 
 /// First parts of paths that Docker's engine has beyond those of [`Route`].
-const DOCKERS: [&str; 18] = [
+const DOCKERS: [&str; 16] = [
     "auth",
     "build",
     "commit",
-    "configs",
     "containers",
     "distribution",
     "exec",
@@ -129,7 +146,6 @@ const DOCKERS: [&str; 18] = [
     "networks",
     "nodes",
     "plugins",
-    "secrets",
     "services",
     "session",
     "swarm",
@@ -150,7 +166,7 @@ pub fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
     };
     found.unwrap_or(
         if DOCKERS.contains(&first) && path.len() > first.len() + 1
-            || matches!(first, "build" | "commit" | "configs" | "secrets" | "session" | "grpc")
+            || matches!(first, "build" | "commit" | "session" | "grpc")
         {
             Route::Unimplemented
         } else {
@@ -178,6 +194,10 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("volumes", "") => Route::Volumes,
         ("skep", "volumes") => Route::ClusterVolumes,
         ("images", "json") => Route::Images,
+        ("secrets", "") => Route::Payloads(Secret),
+        ("configs", "") => Route::Payloads(Config),
+        ("secrets", id) => Route::Payload(Secret, id),
+        ("configs", id) => Route::Payload(Config, id),
         ("nodes", id) => Route::Node(id),
         ("networks", id) => Route::Network(id),
         ("volumes", name) => Route::Volume(name),
@@ -210,6 +230,14 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("networks", "prune") => Route::NetworksPrune,
         ("volumes", "create") => Route::VolumeCreate,
         ("volumes", "prune") => Route::VolumesPrune,
+        ("secrets", "create") => Route::PayloadCreate(Secret),
+        ("configs", "create") => Route::PayloadCreate(Config),
+        ("secrets", rest) => Route::PayloadUpdate(Secret, inner(rest, "update")?),
+        ("configs", rest) => Route::PayloadUpdate(Config, inner(rest, "update")?),
+        ("skep", "registry-auth") => Route::RegistryAuthUpdate,
+        ("skep", rest) if rest.starts_with("secrets/") => {
+            Route::SecretCompare(inner(rest.strip_prefix("secrets/")?, "compare")?)
+        }
         ("skep", rest) => Route::VolumeRelease(inner(rest.strip_prefix("volumes/")?, "release")?),
         ("services", rest) => Route::ServiceUpdate(inner(rest, "update")?),
         ("nodes", rest) => Route::NodeUpdate(inner(rest, "update")?),
@@ -226,6 +254,9 @@ fn delete<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("services", id) => Route::ServiceRemove(id),
         ("nodes", id) => Route::NodeRemove(id),
         ("networks", id) => Route::NetworkRemove(id),
+        ("secrets", id) => Route::PayloadRemove(Secret, id),
+        ("configs", id) => Route::PayloadRemove(Config, id),
+        ("skep", "registry-auth") => Route::RegistryAuthRemove,
         ("volumes", name) => Route::VolumeRemove(name),
         ("images", name) => Route::ImageRemove(name),
         _ => return None,
@@ -281,7 +312,9 @@ mod tests {
             ("POST", "/containers/web.1/exec", Route::ExecCreate("web.1")),
             ("GET", "/exec/ab/json", Route::Exec("ab")),
             ("POST", "/exec/ab/resize", Route::ExecResize("ab")),
-            ("GET", "/secrets", Route::Unimplemented),
+            ("GET", "/secrets", Route::Payloads(Secret)),
+            ("POST", "/configs/create/update", Route::PayloadUpdate(Config, "create")),
+            ("POST", "/skep/secrets/key/compare", Route::SecretCompare("key")),
             ("GET", "/services/", Route::Services),
             ("PUT", "/nope", Route::NotFound),
             ("GET", "/nope", Route::NotFound),

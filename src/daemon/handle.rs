@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
 
-pub use crate::logic::manager::io::{Command, CommandError, Reply, View};
+pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
 use crate::logic::raft::io::Ticket;
 
 use super::asking::LEADERLESS;

@@ -14,6 +14,47 @@ pub const SECRET_BYTES_MAX: usize = 500 << 10;
 /// Bytes of a config (swarmkit `manager/controlapi/config.go`).
 pub const CONFIG_BYTES_MAX: usize = 1_000 << 10;
 
+/// Selects secrets or configs where both are handled alike. `Display` gives the lowercase noun.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PayloadKind {
+    /// A [`Secret`].
+    Secret,
+    /// A [`Config`].
+    Config,
+}
+
+impl PayloadKind {
+    /// The data must be smaller than this many bytes.
+    #[must_use]
+    pub const fn size_limit(self) -> usize {
+        match self {
+            Self::Secret => SECRET_BYTES_MAX,
+            Self::Config => CONFIG_BYTES_MAX,
+        }
+    }
+
+    /// Checks the size of the data.
+    ///
+    /// # Errors
+    /// With swarmkit's text when the data is empty or too large.
+    pub fn check_size(self, bytes: usize) -> Result<(), String> {
+        let limit = self.size_limit();
+        if (1..limit).contains(&bytes) {
+            return Ok(());
+        }
+        Err(format!("{self} data must be larger than 0 and less than {limit} bytes"))
+    }
+}
+
+impl fmt::Display for PayloadKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        })
+    }
+}
+
 /// A secret as the store holds it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {

@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::image_ref::Reference;
+use super::service::Service;
 use super::wire::{self, Kind, WireError};
 
 /// The resource's kind in the store.
@@ -68,6 +69,12 @@ impl RegistryAuth {
 #[must_use]
 pub fn resource_name(image: &str) -> Option<String> {
     Reference::parse(image).ok().map(|reference| reference.name())
+}
+
+/// The resource names for a service's current and previous image. A rollback needs the latter.
+pub fn used_by(service: &Service) -> impl Iterator<Item = String> {
+    let specs = std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
+    specs.filter_map(|spec| resource_name(&spec.task.container.image))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::model::service::{
     RestartCondition, RestartPolicy, TaskSpec,
 };
 
-use super::{int, nanos, node};
+use super::{int, nanos, node, payload};
 
 /// What each task runs.
 #[must_use]
@@ -76,8 +76,8 @@ fn container(spec: &ContainerSpec) -> json::ContainerSpec {
             search: dns.search.clone(),
             options: dns.options.clone(),
         }),
-        secrets: Vec::new(),
-        configs: Vec::new(),
+        secrets: spec.secrets.iter().map(payload::secret_reference).collect(),
+        configs: spec.configs.iter().map(payload::config_reference).collect(),
         isolation: "default".to_owned(),
         sysctls: spec.sysctls.clone(),
         capability_add: spec.cap_add.clone(),

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use super::payload;
 use super::service_spec::{count, invalid, span};
 use crate::api::errors::ApiError;
 use crate::base::time::Span;
@@ -27,7 +28,7 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
             let text = "Invalid value for OomScoreAdj, range [-1000, 1000]";
             invalid(format!("{text}: {}", spec.oom_score_adj))
         })?;
-    Ok(ContainerSpec {
+    let parsed = ContainerSpec {
         image: spec.image,
         labels: spec.labels,
         command: spec.command,
@@ -61,19 +62,15 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
         no_new_privileges: spec.privileges.is_some_and(|it| it.no_new_privileges),
         oom_score_adj,
         health: spec.healthcheck.map(health).transpose()?,
-        secrets: Vec::new(),
-        configs: Vec::new(),
-    })
+        secrets: spec.secrets.into_iter().map(payload::parse_secret).collect::<Result<_, _>>()?,
+        configs: spec.configs.into_iter().map(payload::parse_config).collect::<Result<_, _>>()?,
+    };
+    payload::check_targets(&parsed)?;
+    Ok(parsed)
 }
 
 /// What would be lost in silence otherwise.
 fn refuse_unknown(spec: &json::ContainerSpec) -> Result<(), ApiError> {
-    if !spec.secrets.is_empty() {
-        return Err(ApiError::unimplemented("secrets"));
-    }
-    if !spec.configs.is_empty() {
-        return Err(ApiError::unimplemented("configs"));
-    }
     if spec.open_stdin && !spec.tty {
         return Err(ApiError::unimplemented("standard input that stays open without a terminal"));
     }

@@ -9,6 +9,7 @@ pub mod extensions;
 pub mod image;
 pub mod network;
 pub mod node;
+pub mod payload;
 pub mod service;
 pub mod service_spec;
 pub mod task;

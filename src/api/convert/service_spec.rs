@@ -48,7 +48,7 @@ pub fn parse(spec: json::ServiceSpec, networks: &[Arc<Network>]) -> Result<Valid
 }
 
 /// 400 in the words of swarm's own checks.
-pub(super) fn invalid(text: impl AsRef<str>) -> ApiError {
+pub(in crate::api) fn invalid(text: impl AsRef<str>) -> ApiError {
     ApiError::invalid(format!("rpc error: code = InvalidArgument desc = {}", text.as_ref()))
 }
 

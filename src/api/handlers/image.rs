@@ -4,18 +4,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::image_filter::{Made, referenced};
+use super::registry_auth;
 use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::base::base64;
-use crate::daemon::shown::{Credentials, ErrorKind, ImageRecord, InUse, Platform, PullEvent};
-use crate::model::engine::image::{AuthConfig, ImagesPruneReport};
+use crate::daemon::shown::{ImageRecord, InUse, Platform, PullEvent};
+use crate::model::engine::image::ImagesPruneReport;
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
-use crate::model::engine::system::AuthResponse;
-use crate::model::image_ref::{Reference, registry_of};
+use crate::model::image_ref::Reference;
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];
@@ -106,7 +105,7 @@ pub(super) fn pull(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiError> {
         tag => format!("{name}:{tag}"),
     };
     let reference = reference(&text)?;
-    let credentials = credentials(call)?;
+    let credentials = registry_auth::from_header(call)?;
     let (api, gone) = (Arc::clone(api), api.clients.gone(call.connection));
     Ok(Reply::json_lines(move |out| {
         let mut lines = Lines { out, error: None };
@@ -146,14 +145,15 @@ pub(super) fn load(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
 const LOAD_EVENTS_MAX: usize = 1_000;
 
 /// `GET /distribution/{name}/json`. A registry error is returned as it is; `service_image` decides
-/// what it means for the service.
+/// what it means for the service. Without credentials in the request, the cluster's are used.
 pub(super) fn distribution(api: &Api, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
     let reference = reference(name)?;
     if reference.is_hello() {
         // Resolved by each node: no digest of it means anything elsewhere.
         return Err(ApiError::not_found(format!("{name} is packed by each node itself")));
     }
-    let credentials = credentials(call)?;
+    let credentials = registry_auth::from_header(call)?
+        .or_else(|| registry_auth::stored(api.engine.as_ref(), &reference));
     let found = api.engine.images().distribution(&reference, credentials.as_ref());
     let found = found.map_err(ApiError::from).inspect_err(|error| {
         // skep's CLI reports the failure in its next request.
@@ -167,48 +167,6 @@ pub(super) fn distribution(api: &Api, name: &str, call: &Call<'_>) -> Result<Rep
 
 fn reference(text: &str) -> Result<Reference, ApiError> {
     Reference::parse(text).map_err(|bad| ApiError::invalid(bad.to_string()))
-}
-
-/// What `X-Registry-Auth` says; nothing when it is empty.
-pub(super) fn credentials(call: &Call<'_>) -> Result<Option<Credentials>, ApiError> {
-    let header = call.header("X-Registry-Auth");
-    if header.is_empty() {
-        return Ok(None);
-    }
-    let bad = || ApiError::invalid("invalid X-Registry-Auth header: not base64 of JSON");
-    let bytes = base64::decode(header).ok_or_else(bad)?;
-    let auth: AuthConfig = serde_json::from_slice(&bytes).map_err(|_json| bad())?;
-    Ok(of_config(auth))
-}
-
-fn of_config(auth: AuthConfig) -> Option<Credentials> {
-    if !auth.registrytoken.is_empty() {
-        Some(Credentials::Registry(auth.registrytoken))
-    } else if !auth.identitytoken.is_empty() {
-        Some(Credentials::Identity(auth.identitytoken))
-    } else if auth.username.is_empty() {
-        None
-    } else {
-        Some(Credentials::Basic { username: auth.username, password: auth.password })
-    }
-}
-
-/// `POST /auth`: asks the registry whether it takes these credentials. They are kept nowhere.
-pub(super) fn auth(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let given: AuthConfig = call.json()?;
-    let host = registry_of(&given.serveraddress).to_owned();
-    let credentials = of_config(given)
-        .ok_or_else(|| ApiError::invalid("a user name or a token is needed to log in"))?;
-    match engine.images().check_login(&host, &credentials) {
-        Ok(()) => Ok(Reply::json(&AuthResponse {
-            status: "Login Succeeded".to_owned(),
-            identity_token: String::new(),
-        })),
-        Err(error) if error.kind() == ErrorKind::Denied => {
-            Err(ApiError::new(401, error.to_string()))
-        }
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// Progress on its way to a client that may vanish.

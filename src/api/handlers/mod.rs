@@ -9,6 +9,8 @@ mod logs;
 mod metrics;
 mod network;
 mod node;
+mod payload;
+mod registry_auth;
 mod service;
 mod service_image;
 mod swarm;
@@ -33,7 +35,9 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::Version => Ok(system::version(engine)),
         Route::Info => system::info(engine),
         Route::Metrics => metrics::tell(engine),
-        Route::Auth => image::auth(engine, call),
+        Route::Auth => registry_auth::login(engine, call),
+        Route::RegistryAuthUpdate => registry_auth::update(engine, call),
+        Route::RegistryAuthRemove => registry_auth::remove(engine, call),
         Route::Plugins => Ok(Reply::json::<[(); 0]>(&[])),
         Route::Swarm => swarm::inspect(engine),
         Route::SwarmInit => swarm::init(engine, call),
@@ -65,6 +69,12 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::NetworkCreate => network::create(engine, call),
         Route::NetworkRemove(id) => network::remove(engine, id),
         Route::NetworksPrune => network::prune(engine, call),
+        Route::Payloads(kind) => payload::list(engine, kind, call),
+        Route::Payload(kind, id) => payload::inspect(engine, kind, id),
+        Route::PayloadCreate(kind) => payload::create(engine, kind, call),
+        Route::PayloadUpdate(kind, id) => payload::update(engine, kind, id, call),
+        Route::PayloadRemove(kind, id) => payload::remove(engine, kind, id),
+        Route::SecretCompare(id) => payload::compare(engine, id, call),
         Route::ServiceLogs(id) => logs::of_service(api, id, call),
         Route::TaskLogs(id) => logs::of_task(api, id, call),
         Route::Images => image::list(engine, call),

@@ -1,6 +1,6 @@
 //! Services: list, look at, make, change, remove.
 
-use super::{image, service_image};
+use super::{registry_auth, service_image};
 use crate::api::Api;
 use crate::api::call::{Call, decode_json};
 use crate::api::convert;
@@ -13,7 +13,6 @@ use crate::daemon::handle::{self, Command, View};
 use crate::daemon::shown::volume_usage::{ambiguous_copy_warning, start_first_warning};
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
-use crate::model::image_ref::Reference;
 use crate::model::service::Service;
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
@@ -68,10 +67,11 @@ pub(super) fn create(api: &Api, call: &mut Call<'_>) -> Result<Reply, ApiError> 
     }
     let mut warnings = service_image::resolve(api, call, &view, None, &mut asked.task_template)?;
     let spec = convert::service_spec::parse(asked, &view.networks)?;
-    warnings.extend(keep_credentials(engine, call, &view, &spec.as_spec().task.container.image)?);
     warnings.extend(start_first_warning(spec.as_spec()));
     warnings.extend(ambiguous_copy_warning(&view, spec.as_spec()));
-    match engine.command(Command::CreateService { spec: Box::new(spec) })? {
+    let image = spec.as_spec().task.container.image.clone();
+    let command = Command::CreateService { spec: Box::new(spec) };
+    match registry_auth::write_service(engine, call, &view, &image, command, &mut warnings)? {
         handle::Reply::Created { id } => {
             Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
         }
@@ -98,8 +98,8 @@ pub(super) fn update(api: &Api, typed: &str, call: &mut Call<'_>) -> Result<Repl
     let view = engine.view()?;
     let service = lookup(&view, typed)?;
     let mut warnings = Vec::new();
-    let (spec, image) = if rollback {
-        (None, service.spec.task.container.image.clone())
+    let spec = if rollback {
+        None
     } else {
         // skep's own CLI knows the extensions and removes one by omitting it.
         if !call.is_from_skep() {
@@ -107,15 +107,14 @@ pub(super) fn update(api: &Api, typed: &str, call: &mut Call<'_>) -> Result<Repl
         }
         let template = &mut asked.task_template;
         warnings = service_image::resolve(api, call, &view, Some(service), template)?;
-        let spec = convert::service_spec::parse(asked, &view.networks)?;
-        let image = spec.as_spec().task.container.image.clone();
-        (Some(Box::new(spec)), image)
+        Some(Box::new(convert::service_spec::parse(asked, &view.networks)?))
     };
-    warnings.extend(keep_credentials(engine, call, &view, &image)?);
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));
     warnings.extend(next.and_then(|spec| ambiguous_copy_warning(&view, spec)));
-    match engine.command(Command::UpdateService { id: service.id, version, spec })? {
+    let image = next.unwrap_or(&service.spec).task.container.image.clone();
+    let command = Command::UpdateService { id: service.id, version, spec };
+    match registry_auth::write_service(engine, call, &view, &image, command, &mut warnings)? {
         handle::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
         handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected()),
     }
@@ -129,26 +128,6 @@ pub(super) fn remove(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError
         handle::Reply::Done => Ok(Reply::empty(200)),
         handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected()),
     }
-}
-
-/// Keeps what `X-Registry-Auth` says for the pulls of this node; what the user is to know of that.
-fn keep_credentials(
-    engine: &dyn Engine,
-    call: &Call<'_>,
-    view: &View,
-    image: &str,
-) -> Result<Vec<String>, ApiError> {
-    let Some(credentials) = image::credentials(call)? else { return Ok(Vec::new()) };
-    let reference = Reference::parse(image).map_err(|bad| ApiError::invalid(bad.to_string()))?;
-    engine.images().keep_credentials(&reference, credentials);
-    if view.nodes.len() < 2 {
-        return Ok(Vec::new());
-    }
-    Ok(vec![format!(
-        "the credentials for {} stay on this node, in memory: other nodes pull without any; load the \
-         image there, or keep the service here by a constraint",
-        reference.familiar_name()
-    )])
 }
 
 fn unexpected() -> ApiError {

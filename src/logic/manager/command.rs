@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::io::{Command, CommandError, Output, Reply, View};
 use super::nodes::NewNode;
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
-use super::{EARLY_MAX, Leads, Manager};
+use super::{EARLY_MAX, Leads, Manager, references};
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::Now;
 use crate::logic::allocator;
@@ -15,6 +15,7 @@ use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::template;
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
+use crate::model::registry_auth;
 use crate::model::route::LISTENERS_MAX;
 use crate::model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
 use crate::model::spec_check::ValidSpec;
@@ -205,8 +206,11 @@ impl Manager {
         service.ports = ports;
         service.job = jobs::next_run(service.spec.mode, service.job, now.wall);
         let current = Precondition::Version(ObjectId::Service(id), version);
-        let put = Change::Put(Object::Service(Box::new(service)));
-        self.write_asked(now, request, vec![current], vec![put])?;
+        let unused =
+            references::unused_credentials(&self.lead.planned, now.wall, old, Some(&service));
+        let mut changes = vec![Change::Put(Object::Service(Box::new(service)))];
+        changes.extend(unused);
+        self.write_asked(now, request, vec![current], changes)?;
         Ok(None)
     }
 
@@ -239,8 +243,9 @@ impl Manager {
         let service = self.lead.planned.service(id).ok_or_else(|| no_service(id))?;
         let version = service.meta.version;
         let current = Precondition::Version(ObjectId::Service(id), version);
-        let remove = Change::Remove(ObjectId::Service(id));
-        self.write_asked(now, request, vec![current], vec![remove])?;
+        let mut changes = vec![Change::Remove(ObjectId::Service(id))];
+        changes.extend(references::unused_credentials(&self.lead.planned, now.wall, service, None));
+        self.write_asked(now, request, vec![current], changes)?;
         Ok(None)
     }
 
@@ -256,6 +261,7 @@ impl Manager {
         })?;
         self.check_files(&spec.task.container)?;
         let planned = &self.lead.planned;
+        references::check(planned, &spec.task.container)?;
         let wanted = replicas(&spec.mode);
         let had = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));
         let others = planned.services().filter(|other| other.id != id);
@@ -353,6 +359,11 @@ impl Manager {
             services: store.services().cloned().collect(),
             secrets: store.secrets().cloned().collect(),
             configs: store.configs().cloned().collect(),
+            registry_auths: store
+                .resources()
+                .filter(|it| it.kind == registry_auth::KIND)
+                .cloned()
+                .collect(),
             tasks: store.tasks().map(|task| self.lead.reports.newest(task)).collect(),
             volumes: store.volumes().collect(),
         }

@@ -22,6 +22,7 @@ use crate::model::dispatcher::Dispatcher;
 use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::payload;
+use crate::model::resource::Resource;
 use crate::model::schema::{Advisory, Since};
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
@@ -462,6 +463,8 @@ pub struct View {
     pub secrets: Vec<Arc<payload::Secret>>,
     /// Configs.
     pub configs: Vec<Arc<payload::Config>>,
+    /// Registry credentials ([`crate::model::registry_auth`]).
+    pub registry_auths: Vec<Arc<Resource>>,
     /// Tasks, statuses that are not yet logged included.
     pub tasks: Vec<Arc<Task>>,
     /// Where the data of each claimed volume is, by the volume's name.

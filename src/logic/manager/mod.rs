@@ -44,6 +44,7 @@ mod networks_tests;
 mod nodes;
 mod payloads;
 mod recover;
+mod references;
 mod report;
 mod tend;
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::base::id::{ConfigId, RequestId, ResourceId, SecretId};
 use crate::base::time::Now;
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::payload::{CONFIG_BYTES_MAX, Config, SECRET_BYTES_MAX, Secret};
+use crate::model::payload::{Config, PayloadKind, Secret};
 use crate::model::resource::{PAYLOAD_BYTES_MAX, Resource};
 use crate::model::service::{ContainerSpec, Labels};
 
@@ -17,7 +17,7 @@ const NAME_CHARS_MAX: usize = 64;
 
 impl Manager {
     pub(super) fn create_secret(&mut self, now: Now, request: RequestId, new: Payload) -> Asked {
-        check("secret", &new, SECRET_BYTES_MAX)?;
+        check(PayloadKind::Secret, &new)?;
         if self.lead.planned.secret_named(&new.name).is_some() {
             return Err(taken("secret", &new.name));
         }
@@ -33,7 +33,7 @@ impl Manager {
     }
 
     pub(super) fn create_config(&mut self, now: Now, request: RequestId, new: Payload) -> Asked {
-        check("config", &new, CONFIG_BYTES_MAX)?;
+        check(PayloadKind::Config, &new)?;
         if self.lead.planned.config_named(&new.name).is_some() {
             return Err(taken("config", &new.name));
         }
@@ -165,22 +165,20 @@ fn in_sequence(is: u64, asked: u64) -> Result<(), CommandError> {
     if is == asked { Ok(()) } else { Err(CommandError::OutOfSequence) }
 }
 
-fn check(what: &str, new: &Payload, limit: usize) -> Result<(), CommandError> {
+fn check(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
     let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if new.name.is_empty() || new.name.len() > NAME_CHARS_MAX || !new.name.chars().all(legal) {
+    let end = |c: char| c.is_ascii_alphanumeric();
+    let has_valid_ends = new.name.starts_with(end) && new.name.ends_with(end);
+    if !has_valid_ends || new.name.len() > NAME_CHARS_MAX || !new.name.chars().all(legal) {
         return Err(CommandError::Invalid(format!(
             "rpc error: code = InvalidArgument desc = invalid name, only {NAME_CHARS_MAX} \
              [a-zA-Z0-9-_.] characters allowed, and the start and end character must be \
              [a-zA-Z0-9]"
         )));
     }
-    if new.data.is_empty() || new.data.len() >= limit {
-        return Err(CommandError::Invalid(format!(
-            "rpc error: code = InvalidArgument desc = {what} data must be larger than 0 and less \
-             than {limit} bytes"
-        )));
-    }
-    Ok(())
+    kind.check_size(new.data.len()).map_err(|text| {
+        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
+    })
 }
 
 fn taken(what: &str, name: &str) -> CommandError {

@@ -103,6 +103,15 @@ engine! {
         omit { variant: String = "variant", os_version: String = "os.version" }
     }
 
+    /// The response of `/skep/registry-auth`.
+    RegistryAuthResponse {
+        always {
+            /// The repositories whose credentials were stored or removed.
+            repositories: Vec<String>,
+            warnings: Vec<String>,
+        }
+    }
+
     /// What `X-Registry-Auth` carries, base64url. docker-py writes what its store of credentials gives.
     AuthConfig {
         omit {

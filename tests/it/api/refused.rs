@@ -25,10 +25,6 @@ fn what_is_refused_is_refused_by_name() {
         "POST /session",
         "POST /grpc",
         "GET /system/df",
-        "GET /secrets",
-        "POST /secrets/create",
-        "GET /configs",
-        "POST /configs/create",
         "POST /networks/x/connect",
         "GET /plugins/x/json",
         "POST /plugins/pull",
@@ -48,8 +44,6 @@ fn what_is_refused_is_refused_by_name() {
         format!(r#"{{"Name":"x","TaskTemplate":{{"ContainerSpec":{{"Image":"x",{field}}}}}}}"#)
     };
     for (body, what) in [
-        (container(r#""Secrets":[{"SecretName":"a"}]"#), "secrets"),
-        (container(r#""Configs":[{"ConfigName":"a"}]"#), "configs"),
         (container(r#""Privileges":{"CredentialSpec":{"File":"a"}}"#), "credential specs"),
         (container(r#""Privileges":{"SELinuxContext":{"User":"a"}}"#), "SELinux labels"),
         (container(r#""Privileges":{"Seccomp":{"Mode":"unconfined"}}"#), "seccomp profiles"),

@@ -1,0 +1,179 @@
+//! Secrets and configs: list, inspect, create, update, remove.
+//!
+//! **Invariant:** no response contains a secret's data.
+
+use crate::api::call::Call;
+use crate::api::convert::payload::{TEMPLATE_DRIVER, parse};
+use crate::api::convert::service_spec::invalid;
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::lookup::{Candidate, find};
+use crate::api::respond::Reply;
+use crate::base::base64;
+use crate::base::id::{ConfigId, Id, SecretId};
+use crate::daemon::handle::{self, Command, View};
+use crate::model::engine::payload::{self as json, PayloadComparison};
+use crate::model::engine::{Created, Driver, Labels, Version};
+use crate::model::object::Meta;
+use crate::model::payload::PayloadKind;
+
+const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
+
+/// A secret or a config in a view.
+#[derive(Clone, Copy)]
+struct Stored<'a> {
+    id: Id,
+    meta: &'a Meta,
+    name: &'a str,
+    labels: &'a Labels,
+    data: &'a [u8],
+    templating: bool,
+}
+
+/// `GET /secrets` and `GET /configs`.
+pub(super) fn list(
+    engine: &dyn Engine,
+    kind: PayloadKind,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    let filters = call.query.filters(&FILTERS)?;
+    let view = engine.view()?;
+    let matching = all(&view, kind).into_iter().filter(|it| {
+        filters.prefix("id", &it.id.to_string())
+            && filters.prefix("name", it.name)
+            && filters.exact("names", it.name)
+            && filters.labels("label", it.labels)
+    });
+    Ok(Reply::json(&matching.map(|it| to_json(kind, it)).collect::<Vec<_>>()))
+}
+
+/// `GET /secrets/{id}` and `GET /configs/{id}`.
+pub(super) fn inspect(
+    engine: &dyn Engine,
+    kind: PayloadKind,
+    key: &str,
+) -> Result<Reply, ApiError> {
+    Ok(Reply::json(&to_json(kind, lookup(&*engine.view()?, kind, key)?)))
+}
+
+/// `POST /secrets/create` and `POST /configs/create`.
+pub(super) fn create(
+    engine: &dyn Engine,
+    kind: PayloadKind,
+    call: &mut Call<'_>,
+) -> Result<Reply, ApiError> {
+    let new = Box::new(parse(kind, call.confidential_json()?)?);
+    // The manager checks this too, but a follower cannot forward a request of any size.
+    kind.check_size(new.data.len()).map_err(invalid)?;
+    let command = match kind {
+        PayloadKind::Secret => Command::CreateSecret(new),
+        PayloadKind::Config => Command::CreateConfig(new),
+    };
+    let handle::Reply::Created { id } = engine.command(command)? else {
+        return Err(ApiError::new(500, format!("the manager did not return the {kind}'s ID")));
+    };
+    Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings: Vec::new() }))
+}
+
+/// `POST /secrets/{id}/update` and `POST /configs/{id}/update`. The request may omit the data.
+pub(super) fn update(
+    engine: &dyn Engine,
+    kind: PayloadKind,
+    key: &str,
+    call: &mut Call<'_>,
+) -> Result<Reply, ApiError> {
+    let version = call.query.text("version");
+    let version = version.parse().map_err(|_nan| {
+        ApiError::invalid(format!("invalid {kind} version '{version}': not a whole number"))
+    })?;
+    let new = parse(kind, call.confidential_json()?)?;
+    let view = engine.view()?;
+    let old = lookup(&view, kind, key)?;
+    let omits_content = new.data.is_empty() && !new.templating;
+    let same_data = new.data.is_empty() || new.data == old.data;
+    if new.name != old.name || !(omits_content || same_data && new.templating == old.templating) {
+        return Err(invalid("only updates to Labels are allowed"));
+    }
+    let labels = new.labels;
+    // `docker stack deploy` updates every secret and config of its file, changed or not.
+    if labels != *old.labels || version != old.meta.version {
+        engine.command(match kind {
+            PayloadKind::Secret => Command::LabelSecret { id: SecretId(old.id), version, labels },
+            PayloadKind::Config => Command::LabelConfig { id: ConfigId(old.id), version, labels },
+        })?;
+    }
+    Ok(Reply::empty(200))
+}
+
+/// `DELETE /secrets/{id}` and `DELETE /configs/{id}`.
+pub(super) fn remove(engine: &dyn Engine, kind: PayloadKind, key: &str) -> Result<Reply, ApiError> {
+    let id = lookup(&*engine.view()?, kind, key)?.id;
+    engine.command(match kind {
+        PayloadKind::Secret => Command::RemoveSecret { id: SecretId(id) },
+        PayloadKind::Config => Command::RemoveConfig { id: ConfigId(id) },
+    })?;
+    Ok(Reply::empty(204))
+}
+
+/// `POST /skep/secrets/{id}/compare`. It lets a client detect a changed file without a stored hash,
+/// from which a weak password could be recovered.
+pub(super) fn compare(
+    engine: &dyn Engine,
+    key: &str,
+    call: &mut Call<'_>,
+) -> Result<Reply, ApiError> {
+    let new = parse(PayloadKind::Secret, call.confidential_json()?)?;
+    let view = engine.view()?;
+    let old = lookup(&view, PayloadKind::Secret, key)?;
+    let equal = new.data == old.data && new.templating == old.templating;
+    Ok(Reply::json(&PayloadComparison { equal }))
+}
+
+fn all(view: &View, kind: PayloadKind) -> Vec<Stored<'_>> {
+    macro_rules! stored {
+        ($table:expr) => {
+            Vec::from_iter($table.iter().map(|it| Stored {
+                id: it.id.0,
+                meta: &it.meta,
+                name: &it.name,
+                labels: &it.labels,
+                data: &it.data,
+                templating: it.templating,
+            }))
+        };
+    }
+    match kind {
+        PayloadKind::Secret => stored!(view.secrets),
+        PayloadKind::Config => stored!(view.configs),
+    }
+}
+
+fn lookup<'a>(view: &'a View, kind: PayloadKind, key: &str) -> Result<Stored<'a>, ApiError> {
+    let all = all(view, kind);
+    let candidates = all.iter().map(|object| Candidate {
+        id: object.id.to_string(),
+        name: object.name.to_owned(),
+        object,
+    });
+    find(&kind.to_string(), key, candidates).copied()
+}
+
+fn to_json(kind: PayloadKind, it: Stored<'_>) -> json::Payload {
+    let templating = || Driver { name: TEMPLATE_DRIVER.to_owned(), ..Driver::default() };
+    json::Payload {
+        id: it.id.to_string(),
+        version: Version { index: it.meta.version },
+        created_at: it.meta.created.to_string(),
+        updated_at: it.meta.updated.to_string(),
+        spec: json::PayloadSpec {
+            name: it.name.to_owned(),
+            labels: it.labels.clone(),
+            data: match kind {
+                PayloadKind::Secret => String::new(),
+                PayloadKind::Config => base64::encode(it.data),
+            },
+            driver: None,
+            templating: it.templating.then(templating),
+        },
+    }
+}

@@ -1,0 +1,177 @@
+//! Registry credentials: the `X-Registry-Auth` header, logins, and the cluster's stored credentials.
+
+use crate::api::call::Call;
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::respond::Reply;
+use crate::base::base64;
+use crate::daemon::handle::{self, Command, CommandError, Failure, View};
+use crate::daemon::shown::ErrorKind;
+use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
+use crate::model::engine::system::AuthResponse;
+use crate::model::image_ref::{Reference, registry_of};
+use crate::model::registry_auth::{self, KIND, RegistryAuth};
+use crate::model::resource::Resource;
+
+/// The feature level from which nodes receive credentials with their tasks.
+const DELIVERY_LEVEL: u32 = 3;
+
+/// The credentials in `X-Registry-Auth`. Docker's clients send an empty object if they have none.
+pub(super) fn from_header(call: &Call<'_>) -> Result<Option<RegistryAuth>, ApiError> {
+    let header = call.header("X-Registry-Auth");
+    if header.is_empty() {
+        return Ok(None);
+    }
+    let bad = || ApiError::invalid("invalid X-Registry-Auth header: not base64 of JSON");
+    let bytes = base64::decode(header).ok_or_else(bad)?;
+    Ok(from_json(serde_json::from_slice(&bytes).map_err(|_json| bad())?))
+}
+
+fn from_json(auth: AuthConfig) -> Option<RegistryAuth> {
+    if !auth.registrytoken.is_empty() {
+        Some(RegistryAuth::Registry(auth.registrytoken))
+    } else if !auth.identitytoken.is_empty() {
+        Some(RegistryAuth::Identity(auth.identitytoken))
+    } else if auth.username.is_empty() {
+        None
+    } else {
+        Some(RegistryAuth::Basic { username: auth.username, password: auth.password })
+    }
+}
+
+/// `POST /auth`: verifies credentials with the registry and stores nothing.
+pub(super) fn login(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
+    let given: AuthConfig = call.confidential_json()?;
+    let registry = registry_of(&given.serveraddress).to_owned();
+    let credentials = from_json(given)
+        .ok_or_else(|| ApiError::invalid("a user name or a token is needed to log in"))?;
+    match engine.images().check_login(&registry, &credentials) {
+        Ok(()) => Ok(Reply::json(&AuthResponse {
+            status: "Login Succeeded".to_owned(),
+            identity_token: String::new(),
+        })),
+        Err(error) if error.kind() == ErrorKind::Denied => {
+            Err(ApiError::new(401, error.to_string()))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The cluster's credentials for `image`, if this node is a manager with a quorum.
+pub(super) fn stored(engine: &dyn Engine, image: &Reference) -> Option<RegistryAuth> {
+    let view = engine.view_if_quorum().ok()??;
+    RegistryAuth::decode(&find(&view, &image.name())?.payload).ok()
+}
+
+/// Stores the request's credentials for `image`, and then runs `write`, which creates or updates a
+/// service. The first task must find the credentials, so they are written first.
+pub(super) fn write_service(
+    engine: &dyn Engine,
+    call: &Call<'_>,
+    view: &View,
+    image: &str,
+    write: Command,
+    warnings: &mut Vec<String>,
+) -> Result<handle::Reply, ApiError> {
+    let Some(credentials) = from_header(call)? else {
+        return Ok(engine.command(write)?);
+    };
+    let image = reference(image)?;
+    warnings.extend(store(engine, view, &image, credentials)?);
+    let result = engine.command(write);
+    // After other failures the service may still be written.
+    if matches!(&result, Err(Failure::Refused(error)) if *error != CommandError::Unavailable)
+        && let Err(error) = remove_if_unused(engine, &image.name())
+    {
+        log::warn!("cannot remove the unused credentials for {}: {error}", image.name());
+    }
+    Ok(result?)
+}
+
+/// `POST /skep/registry-auth`. With `image`, stores the header's credentials for that repository.
+/// With `registry`, replaces all credentials that are stored for that registry.
+pub(super) fn update(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let view = engine.view()?;
+    let images = match call.query.text("image") {
+        "" => of_registry(&view, call)?.map(|it| reference(&it.name)).collect::<Result<_, _>>()?,
+        image => vec![reference(image)?],
+    };
+    let mut response = RegistryAuthResponse::default();
+    if let Some(credentials) = from_header(call)? {
+        for image in images {
+            response.warnings.extend(store(engine, &view, &image, credentials.clone())?);
+            response.repositories.push(image.name());
+        }
+    }
+    Ok(Reply::json(&response))
+}
+
+/// `DELETE /skep/registry-auth?registry=`: removes all credentials of that registry.
+pub(super) fn remove(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let view = engine.view()?;
+    let mut response = RegistryAuthResponse::default();
+    for resource in of_registry(&view, call)? {
+        engine.command(Command::RemoveResource { id: resource.id })?;
+        response.repositories.push(resource.name.clone());
+    }
+    Ok(Reply::json(&response))
+}
+
+/// Stores credentials unless the cluster has equal ones. Returns warnings for the user.
+fn store(
+    engine: &dyn Engine,
+    view: &View,
+    image: &Reference,
+    credentials: RegistryAuth,
+) -> Result<Vec<String>, ApiError> {
+    if view.cluster.as_ref().is_none_or(|cluster| cluster.feature_level < DELIVERY_LEVEL) {
+        engine.images().keep_credentials(image, credentials);
+        let warning = format!(
+            "the credentials for {} stay on this node, in memory: other nodes pull without any \
+             until the cluster reaches feature level {DELIVERY_LEVEL}; load the image there, or \
+             keep the service here by a constraint",
+            image.familiar_name()
+        );
+        return Ok(Vec::from_iter((view.nodes.len() > 1).then_some(warning)));
+    }
+    let too_long = |_size| ApiError::invalid("the registry credentials are larger than 64 KiB");
+    let (name, payload) = (image.name(), credentials.encode().map_err(too_long)?);
+    if find(view, &name).is_none_or(|old| old.payload != payload) {
+        engine.command(Command::SetResource { kind: KIND.to_owned(), name, payload })?;
+    }
+    Ok(Vec::new())
+}
+
+fn remove_if_unused(engine: &dyn Engine, name: &str) -> Result<(), Failure> {
+    let view = engine.view()?;
+    let mut used = view.services.iter().flat_map(|service| registry_auth::used_by(service));
+    match find(&view, name) {
+        Some(resource) if !used.any(|it| it == name) => {
+            engine.command(Command::RemoveResource { id: resource.id }).map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn find<'a>(view: &'a View, name: &str) -> Option<&'a Resource> {
+    view.registry_auths.iter().map(AsRef::as_ref).find(|it| it.name == name)
+}
+
+/// The stored credentials of the registry that the query names, sorted by repository.
+fn of_registry<'a>(
+    view: &'a View,
+    call: &Call<'_>,
+) -> Result<impl Iterator<Item = &'a Resource> + use<'a>, ApiError> {
+    let registry = match call.query.text("registry") {
+        "" => return Err(ApiError::invalid("the query parameter 'registry' is missing")),
+        address => registry_of(address),
+    };
+    let all = view.registry_auths.iter().map(AsRef::as_ref);
+    let mut found: Vec<&Resource> = all.filter(|it| registry_of(&it.name) == registry).collect();
+    found.sort_by_key(|it| &it.name);
+    Ok(found.into_iter())
+}
+
+fn reference(text: &str) -> Result<Reference, ApiError> {
+    Reference::parse(text).map_err(|bad| ApiError::invalid(bad.to_string()))
+}

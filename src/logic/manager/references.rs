@@ -1,0 +1,114 @@
+//! What a service refers to: secrets and configs must exist, and registry credentials are removed
+//! with the last service that uses them.
+
+use std::collections::BTreeSet;
+
+use super::io::CommandError;
+use crate::base::time::Wall;
+use crate::logic::store::Store;
+use crate::model::entry::{Change, ENTRY_CHANGES_MAX};
+use crate::model::object::ObjectId;
+use crate::model::payload::PayloadKind;
+use crate::model::registry_auth::{KIND, used_by};
+use crate::model::service::{ContainerSpec, Service};
+
+/// Credentials are written before their service, so new ones are not collected for this long.
+const GRACE_MICROS: u64 = 60_000_000;
+
+/// Refuses a reference whose ID and name do not belong to an existing secret or config.
+pub(super) fn check(store: &Store, spec: &ContainerSpec) -> Result<(), CommandError> {
+    let secrets = spec.secrets.iter();
+    let secrets = secrets.filter(|it| store.secret(it.id).is_none_or(|is| is.name != it.name));
+    refuse_missing(PayloadKind::Secret, secrets.map(|it| it.name.as_str()).collect())?;
+    let configs = spec.configs.iter();
+    let configs = configs.filter(|it| store.config(it.id).is_none_or(|is| is.name != it.name));
+    refuse_missing(PayloadKind::Config, configs.map(|it| it.name.as_str()).collect())
+}
+
+fn refuse_missing(kind: PayloadKind, names: BTreeSet<&str>) -> Result<(), CommandError> {
+    let plural = match names.len() {
+        0 => return Ok(()),
+        1 => "",
+        _ => "s",
+    };
+    let names = Vec::from_iter(names).join(", ");
+    Err(CommandError::Invalid(format!("{kind}{plural} not found: {names}")))
+}
+
+/// Removes the credentials that no service uses once `old` is replaced by `new`, or is removed.
+/// This includes those left by an automatic rollback or an interrupted request.
+pub(super) fn unused_credentials(
+    store: &Store,
+    now: Wall,
+    old: &Service,
+    new: Option<&Service>,
+) -> Vec<Change> {
+    let mut stored = store.resources().filter(|it| it.kind == KIND).peekable();
+    if stored.peek().is_none() {
+        return Vec::new();
+    }
+    let others = store.services().map(AsRef::as_ref).filter(|it| it.id != old.id);
+    let used: BTreeSet<String> = others.chain(new).flat_map(used_by).collect();
+    let released: Vec<String> = used_by(old).collect();
+    stored
+        .filter(|it| !used.contains(&it.name))
+        .filter(|it| {
+            released.contains(&it.name) || now.0.abs_diff(it.meta.updated.0) > GRACE_MICROS
+        })
+        .take(ENTRY_CHANGES_MAX - 1)
+        .map(|it| Change::Remove(ObjectId::Resource(it.id)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::{RequestId, ResourceId};
+    use crate::logic::fixture;
+    use crate::model::entry::Entry;
+    use crate::model::object::{Meta, Object};
+    use crate::model::resource::Resource;
+    use crate::model::service::Labels;
+
+    fn service(id: u128, image: &str, previous: Option<&str>) -> Service {
+        let spec = |image: &str| {
+            let mut spec = fixture::service(id, &format!("s{id}")).spec;
+            spec.task.container.image = format!("r.lan/{image}:1");
+            spec
+        };
+        let previous_spec = previous.map(|image| Box::new(spec(image)));
+        Service { spec: spec(image), previous_spec, ..fixture::service(id, "s") }
+    }
+
+    #[test]
+    fn credentials_are_removed_with_their_last_user() {
+        let old = service(1, "a", Some("b"));
+        let names = ["a", "b", "shared", "orphan"];
+        let credentials = (0..).zip(names).map(|(id, name)| {
+            Object::Resource(Box::new(Resource {
+                id: ResourceId::new(id),
+                meta: Meta::default(),
+                kind: KIND.to_owned(),
+                name: format!("r.lan/{name}"),
+                labels: Labels::new(),
+                payload: Vec::new(),
+            }))
+        });
+        let services = [old.clone(), service(2, "other", Some("shared"))];
+        let objects = credentials.chain(services.map(|it| Object::Service(Box::new(it))));
+        let changes = objects.map(Change::Put).collect();
+        let (request, preconditions) = (RequestId::new(1), Vec::new());
+        let mut store = Store::default();
+        store.apply(1, &Entry { request, time: Wall(0), preconditions, changes });
+        for (new, now, removed) in [
+            (Some(old.clone()), 1, &[][..]),
+            (Some(service(1, "c", Some("a"))), 1, &[1]),
+            (None, 1, &[0, 1]),
+            (Some(old.clone()), GRACE_MICROS + 1, &[3]),
+        ] {
+            let remove = |id: &u128| Change::Remove(ObjectId::Resource(ResourceId::new(*id)));
+            let expected: Vec<_> = removed.iter().map(remove).collect();
+            assert_eq!(unused_credentials(&store, Wall(now), &old, new.as_ref()), expected);
+        }
+    }
+}
