@@ -56,14 +56,18 @@ pub struct Place {
 }
 
 /// Other names of commands. A name stands for a path below where it is found.
-pub const ALIASES: [(&str, &str, &[&str]); 15] = [
+pub const ALIASES: [(&str, &str, &[&str]); 19] = [
     ("", "images", &["image", "ls"]),
     ("", "rmi", &["image", "rm"]),
+    ("config", "list", &["ls"]),
+    ("config", "remove", &["rm"]),
     ("image", "list", &["ls"]),
     ("image", "remove", &["rm"]),
     ("network", "list", &["ls"]),
     ("network", "remove", &["rm"]),
     ("node", "list", &["ls"]),
+    ("secret", "list", &["ls"]),
+    ("secret", "remove", &["rm"]),
     ("service", "list", &["ls"]),
     ("service", "remove", &["rm"]),
     ("volume", "list", &["ls"]),
@@ -181,6 +185,9 @@ fn check_count(place: &Place, synopsis: &str, count: usize) -> Result<(), String
     };
     let rule = if needed + optional == 0 && count > 0 {
         "accepts no arguments.".to_owned()
+    } else if !many && needed > 0 && optional > 0 && !(needed..=needed + optional).contains(&count)
+    {
+        format!("requires at least {needed} and at most {}", arguments(needed + optional))
     } else if count < needed && (many || optional > 0) {
         format!("requires at least {}", arguments(needed))
     } else if !many && needed == 0 && count > optional {
@@ -197,6 +204,8 @@ fn check_count(place: &Place, synopsis: &str, count: usize) -> Result<(), String
 fn check_names(synopsis: &str, words: &[String]) -> Result<(), Stop> {
     let kind = match synopsis.split(' ').next().unwrap_or("").trim_matches(['[', ']', '.']) {
         "SERVICE" | "SERVICE|TASK" => "service",
+        "SECRET" => "secret",
+        "CONFIG" => "config",
         "NODE" | "self|NODE" => "node",
         // `volume create ''` makes a name.
         "VOLUME" if synopsis != "[VOLUME]" => "volume",

@@ -2,10 +2,11 @@
 //!
 //! There is no timeout, because a helper may prompt for a passphrase.
 
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::error::{CliError, plain};
 use crate::model::engine::image::AuthConfig;
@@ -23,7 +24,7 @@ const NOT_FOUND: &str = "credentials not found in native keychain";
 #[derive(Debug)]
 pub(super) struct Helper {
     /// The program, which is searched in `PATH`.
-    pub(super) program: String,
+    program: String,
     /// The file that names it, for errors.
     configured_in: String,
 }
@@ -47,6 +48,18 @@ impl Helper {
             user => (login.username, login.password) = (user.to_owned(), secret.to_owned()),
         }
         Ok(Some(login))
+    }
+
+    pub(super) fn store(&self, server: &str, login: &AuthConfig) -> Result<(), CliError> {
+        let entry =
+            json!({"ServerURL": server, "Username": login.username, "Secret": login.password});
+        let stored = self.run("store", &entry.to_string())?;
+        stored.map(drop).ok_or_else(|| self.error(&format!("failed: {NOT_FOUND}")))
+    }
+
+    /// Returns whether there was an entry. Some helpers fail to erase one that does not exist.
+    pub(super) fn erase(&self, server: &str) -> Result<bool, CliError> {
+        Ok(self.get(server)?.is_some() && self.run("erase", server)?.is_some())
     }
 
     /// Returns the program's output, or `None` if it has no entry.
@@ -85,7 +98,12 @@ impl Helper {
     }
 
     fn error(&self, problem: &str) -> CliError {
-        let Self { program, configured_in } = self;
-        plain(format!("the credential helper {program}, named in {configured_in}, {problem}"))
+        plain(format!("{self} {problem}"))
+    }
+}
+
+impl fmt::Display for Helper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the credential helper {} (named in {})", self.program, self.configured_in)
     }
 }

@@ -10,6 +10,7 @@ use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row};
 use super::pull_progress;
 use super::query::{Filters, has_tag, short};
+use super::registry_auth;
 use super::sending::Sending;
 use crate::base::duration::human_duration;
 use crate::base::units::{human_size, human_size_3};
@@ -61,8 +62,13 @@ pub fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
     if let Some(platform) = &args.platform {
         path.push_str(&format!("&platform={}", encode(platform)));
     }
-    let answer = ctx.client.stream("POST", &path, Payload::None)?;
-    pull_progress::show(answer.body, ctx, args.quiet)?;
+    let login = registry_auth::header_or_warn(ctx, image)?;
+    let client = ctx.client.with_registry_auth(login.as_deref());
+    let answer = client.stream("POST", &path, Payload::None)?;
+    pull_progress::show(answer.body, ctx, args.quiet).map_err(|error| match login {
+        Some(_) => error,
+        None => registry_auth::with_advice(error, image),
+    })?;
     let mark = if tag.contains(':') { '@' } else { ':' };
     ctx.line(&pull_progress::canonical(&format!("{name}{mark}{tag}")))
 }

@@ -21,12 +21,15 @@ pub mod format;
 pub mod help;
 pub mod image;
 mod join_file;
+mod login;
 pub mod machine;
 mod managers;
 pub mod manual;
 pub mod network;
 pub mod node;
 pub mod parse;
+pub mod payload;
+mod prompt;
 pub mod pull_progress;
 pub mod query;
 pub mod registry_auth;
@@ -186,6 +189,7 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
         }
         Command::Check(check) => machine::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
+        Command::Config(config) => payload::config(config.command, ctx),
         Command::Daemon(_) | Command::Demo(_) => Ok(()),
         Command::Exec(exec) => exec::run(&exec, ctx),
         Command::Image(image) => image::run(image.command, ctx),
@@ -225,9 +229,12 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
             command: args::swarm::SwarmCommand::Update(update),
         }) => unlock::update(&update, ctx),
         Command::Load(load) => image::load(&load, ctx),
+        Command::Login(args) => login::login(&args, ctx),
+        Command::Logout(args) => login::logout(&args, ctx),
         Command::Network(network) => network::run(network.command, ctx),
         Command::Node(node) => node::run(node.command, ctx),
         Command::Pull(pull) => image::pull(&pull, ctx),
+        Command::Secret(secret) => payload::secret(secret.command, ctx),
         Command::Service(service) => service::run(service.command, ctx),
         Command::Uninstall(uninstall) => machine::uninstall(&uninstall, ctx, hooks),
         Command::Upgrade(upgrade) => machine::upgrade(&upgrade, ctx, hooks),

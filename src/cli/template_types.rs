@@ -3,6 +3,7 @@
 
 use serde_json::{Map, Value};
 
+use crate::base::base64;
 use crate::base::duration::format_duration;
 
 /// A line of a list.
@@ -68,6 +69,8 @@ DnsConfig Nameservers:[]text Search:[]text Options:[]text
 SecretReference File:*FileTarget SecretID SecretName
 ConfigReference File:*FileTarget Runtime:*Empty ConfigID ConfigName
 FileTarget Name UID GID Mode:number
+Payload Meta:@ ID Version:Version CreatedAt:time UpdatedAt:time Spec:PayloadSpec
+PayloadSpec Annotations:@ Name Labels:{}text Data:bytes Driver:*Driver Templating:*Driver
 Ulimit Name Hard:number Soft:number
 DeviceMapping PathOnHost PathInContainer CgroupPermissions
 Node Meta:@ ID Version:Version CreatedAt:time UpdatedAt:time Spec:NodeSpec Description:NodeDescription
@@ -134,7 +137,7 @@ ImageMetadata LastTagTime:time";
 #[derive(Clone, Debug, Default)]
 pub(super) struct Typed {
     pub(super) value: Value,
-    /// `text`, `number`, `truth`, `time`, `span` or a struct's name; in front of it `*` for a pointer, `[]` for a
+    /// `text`, `number`, `truth`, `time`, `span`, `bytes` or a struct's name; in front of it `*` for a pointer, `[]` for a
     /// list or `{}` for a map. Nothing where only the JSON tells.
     pub(super) kind: &'static str,
 }
@@ -219,6 +222,10 @@ impl Typed {
             (Value::Number(nanos), "span") => format_duration(nanos.as_i64().unwrap_or(i64::MAX)),
             (Value::Bool(_) | Value::Number(_), _) => self.value.to_string(),
             (Value::String(time), "time") => date(time),
+            // As with `%s`, which is how users print a config.
+            (Value::String(text), "bytes") => {
+                String::from_utf8_lossy(&base64::decode(text).unwrap_or_default()).into_owned()
+            }
             (Value::String(text), _) => text.clone(),
             (Value::Array(_), _) => {
                 let items = self.items().unwrap_or_default();
@@ -252,7 +259,7 @@ fn as_in_go<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
 /// What a field is that the JSON does not have.
 pub(super) fn left_out(kind: &str) -> Value {
     match kind {
-        "" | "text" => "".into(),
+        "" | "text" | "bytes" => "".into(),
         "number" | "span" => Value::from(0),
         "truth" => false.into(),
         "time" => "0001-01-01T00:00:00Z".into(),

@@ -1,20 +1,14 @@
 //! `unlock`, `unlock-key` and `update`: managers that lock themselves.
 
-use std::io::{self, BufRead, IsTerminal, Read};
-
 use argh::ArgsInfo;
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::args::swarm::{UnlockKey as UnlockKeyArgs, Update};
 use super::argv::Place;
 use super::context::{Context, columns};
 use super::error::{CliError, plain};
-use super::help;
+use super::{help, prompt};
 use crate::model::engine::swarm::{Swarm, UnlockKey};
 use crate::model::engine::system::Info;
-
-/// Bytes of a key that are read; a key has 52.
-const KEY_BYTES_MAX: u64 = 4 << 10;
 
 /// Unlocks this manager with a key from the terminal or from standard input.
 pub fn unlock(ctx: &mut Context) -> Result<(), CliError> {
@@ -24,33 +18,8 @@ pub fn unlock(ctx: &mut Context) -> Result<(), CliError> {
         "" | "inactive" => return Err(plain("Error: This node is not part of a swarm")),
         _ => return Err(plain("Error: swarm is not locked")),
     }
-    let key = read_key(ctx)?;
+    let key = prompt::hidden_line(ctx, "Enter unlock key: ")?;
     ctx.client.post("/swarm/unlock", &UnlockKey { unlock_key: key }).map(drop)
-}
-
-/// One line; what is typed into a terminal is not shown.
-fn read_key(ctx: &mut Context) -> Result<String, CliError> {
-    let stdin = io::stdin();
-    let mut shown = None;
-    if stdin.is_terminal() {
-        ctx.print("Enter unlock key: ")?;
-        ctx.flush()?;
-        let before = tcgetattr(&stdin).map_err(|errno| CliError::Input(errno.into()))?;
-        let mut silent = before.clone();
-        silent.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Flush, &silent)
-            .map_err(|errno| CliError::Input(errno.into()))?;
-        shown = Some(before);
-    }
-    let mut line = String::new();
-    let read = stdin.lock().take(KEY_BYTES_MAX).read_line(&mut line);
-    if let Some(before) = shown {
-        tcsetattr(&stdin, OptionalActions::Now, &before)
-            .map_err(|errno| CliError::Input(errno.into()))?;
-        ctx.line("")?;
-    }
-    read.map_err(CliError::Input)?;
-    Ok(line.trim().to_owned())
 }
 
 /// Shows the unlock key, or makes another one.

@@ -2,6 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use crate::cli::parse::file_ref::{self, FileFlag};
 use crate::cli::parse::value::{self};
 use crate::cli::parse::words::{self, Words};
 use crate::cli::parse::{device, mount, network, port};
@@ -20,8 +21,8 @@ pub struct Create {
     #[argh(option, arg_name = "list")]
     pub cap_drop: Vec<String>,
     /// specify configurations to expose to the service
-    #[argh(option, arg_name = "config")]
-    pub config: Vec<String>,
+    #[argh(option, arg_name = "config", from_str_fn(file_ref::parse))]
+    pub config: Vec<FileFlag>,
     /// placement constraints
     #[argh(option, arg_name = "list")]
     pub constraint: Vec<String>,
@@ -188,8 +189,8 @@ pub struct Create {
     #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
     pub rollback_parallelism: Option<u64>,
     /// specify secrets to expose to the service
-    #[argh(option, arg_name = "secret")]
-    pub secret: Vec<String>,
+    #[argh(option, arg_name = "secret", from_str_fn(file_ref::parse))]
+    pub secret: Vec<FileFlag>,
     /// time to wait before force killing a container (ns|us|ms|s|m|h) (default 10s)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub stop_grace_period: Option<i64>,

@@ -7,9 +7,11 @@
 pub mod create;
 pub mod exec;
 pub mod image;
+pub mod login;
 pub mod machine;
 pub mod network;
 pub mod node;
+pub mod payload;
 pub mod service;
 pub mod swarm;
 pub mod system;
@@ -38,6 +40,7 @@ pub enum Command {
     Ca(swarm::Ca),
     Check(machine::Check),
     Completion(machine::Completion),
+    Config(payload::Config),
     Daemon(system::Daemon),
     Demo(system::Demo),
     Exec(exec::Exec),
@@ -48,9 +51,12 @@ pub enum Command {
     JoinToken(swarm::JoinToken),
     Leave(swarm::Leave),
     Load(image::Load),
+    Login(login::Login),
+    Logout(login::Logout),
     Network(network::Network),
     Node(node::Node),
     Pull(image::Pull),
+    Secret(payload::Secret),
     Service(service::Service),
     Swarm(swarm::Swarm),
     System(system::System),

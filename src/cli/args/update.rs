@@ -2,6 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use crate::cli::parse::file_ref::{self, FileFlag};
 use crate::cli::parse::value::{self};
 use crate::cli::parse::words::{self, Words};
 use crate::cli::parse::{device, mount, network, port};
@@ -23,8 +24,8 @@ pub struct Update {
     #[argh(option, arg_name = "list")]
     pub cap_drop: Vec<String>,
     /// add or update a config file on a service
-    #[argh(option, arg_name = "config")]
-    pub config_add: Vec<String>,
+    #[argh(option, arg_name = "config", from_str_fn(file_ref::parse))]
+    pub config_add: Vec<FileFlag>,
     /// remove a configuration file
     #[argh(option, arg_name = "list")]
     pub config_rm: Vec<String>,
@@ -236,8 +237,8 @@ pub struct Update {
     #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
     pub rollback_parallelism: Option<u64>,
     /// add or update a secret on a service
-    #[argh(option, arg_name = "secret")]
-    pub secret_add: Vec<String>,
+    #[argh(option, arg_name = "secret", from_str_fn(file_ref::parse))]
+    pub secret_add: Vec<FileFlag>,
     /// remove a secret
     #[argh(option, arg_name = "list")]
     pub secret_rm: Vec<String>,

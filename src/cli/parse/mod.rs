@@ -5,6 +5,7 @@
 
 pub mod csv;
 pub mod device;
+pub mod file_ref;
 pub mod mount;
 pub mod network;
 pub mod port;
@@ -41,6 +42,7 @@ pub fn check(flag: &FlagInfo<'_>, text: &str) -> Result<(), String> {
         ("port", "publish-rm") => port::parse_removal(text).map(drop),
         ("port", _) => port::parse(text).map(drop),
         ("mount", _) => mount::parse(text).map(drop),
+        ("secret" | "config", _) => file_ref::parse(text).map(drop),
         ("network", _) => network::parse(text).map(drop),
         ("ipNetSlice", _) => value::pools(text).map(drop),
         ("device", _) => device::parse(text).map(drop),

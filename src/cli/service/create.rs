@@ -2,12 +2,13 @@
 
 use std::path::{Component, Path};
 
-use super::{environment, health, image, lists, progress, update};
+use super::{environment, health, image, lists, payloads, progress, update};
 use crate::cli::CliError;
 use crate::cli::args::create::Create;
 use crate::cli::context::Context;
 use crate::cli::error::plain;
 use crate::cli::parse::value;
+use crate::cli::registry_auth::requested_header;
 use crate::model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};
 use crate::model::engine::service::{
     EndpointSpec, ReplicatedJob, ReplicatedService, ServiceMode, ServiceSpec, UpdateConfig,
@@ -23,11 +24,18 @@ use crate::model::spec_check::check_port_count;
 pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     refuse(&unsupported(&args))?;
     let (detach, quiet, resolve) = (args.detach, args.quiet, !args.no_resolve_image);
+    let (secrets, configs) = (args.secret.clone(), args.config.clone());
+    let with_auth = args.with_registry_auth;
     let mut spec = spec(args)?;
     port_count(&spec)?;
-    let lookup = image::pin(ctx, &mut spec.task_template, resolve, None)?;
+    let container = spec.task_template.container_spec.get_or_insert_default();
+    payloads::change(ctx, &mut container.secrets, &[], &secrets)?;
+    payloads::change(ctx, &mut container.configs, &[], &configs)?;
+    let auth = if with_auth { requested_header(ctx, &container.image)? } else { None };
+    let lookup = image::pin(ctx, &mut spec.task_template, resolve, auth.as_deref())?;
+    let client = ctx.client.with_registry_auth(auth.as_deref());
     let created: Created =
-        ctx.client.post_for(&format!("/services/create{}", lookup.parameter('?')), &spec)?;
+        client.post_for(&format!("/services/create{}", lookup.parameter('?')), &spec)?;
     update::warn(ctx, &created.warnings)?;
     ctx.line(&created.id)?;
     if detach {
@@ -39,11 +47,8 @@ pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
 /// Flags of Docker whose promise cannot be kept yet: refused, never ignored.
 fn unsupported(args: &Create) -> Vec<(&'static str, bool)> {
     vec![
-        ("--config", !args.config.is_empty()),
         ("--credential-spec", args.credential_spec.is_some()),
         ("--isolation", args.isolation.as_deref().is_some_and(|kind| kind != "default")),
-        ("--secret", !args.secret.is_empty()),
-        ("--with-registry-auth", args.with_registry_auth),
     ]
 }
 

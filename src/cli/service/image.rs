@@ -91,7 +91,9 @@ fn look_up(
         Err(error) if auth.is_none() && registry_auth::may_need_login(&error) => error,
         result => return result,
     };
-    let Some(login) = registry_auth::header_or_warn(ctx, image)? else { return Err(refusal) };
+    let Some(login) = registry_auth::header_or_warn(ctx, image)? else {
+        return Err(registry_auth::with_advice(refusal, image));
+    };
     let found = ctx.client.with_registry_auth(Some(&login)).get(&path)?;
     ctx.error(&format!(
         "warning: {image} needs your login, so nodes cannot pull it; add --with-registry-auth to \

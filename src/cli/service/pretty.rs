@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write};
 
-use super::ls;
+use super::{ls, payloads};
 use crate::base::duration::format_duration;
 use crate::base::units::{bytes_size, format_cpus};
 use crate::cli::age;
@@ -211,7 +211,7 @@ fn container(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
         writeln!(out, " Target:\t{}\n  Source:\t{}", mount.target, mount.source)?;
         writeln!(out, "  ReadOnly:\t{}\n  Type:\t\t{}", mount.read_only, mount.r#type)?;
     }
-    Ok(())
+    out.write_str(&payloads::pretty(spec))
 }
 
 fn resources(out: &mut String, resources: &ResourceRequirements) -> fmt::Result {

@@ -1,13 +1,14 @@
 //! `service update`: reads the service, edits its spec by the flags, sends it back.
 
 use super::create::{self, endpoint_mode, refuse, spread};
-use super::{find, health, image, lists, networks, path, progress};
+use super::{find, health, image, lists, networks, path, payloads, progress};
 use crate::cli::CliError;
 use crate::cli::args::service::Rollback;
 use crate::cli::args::update::Update;
 use crate::cli::client::{Client, on_the_newest};
 use crate::cli::context::Context;
 use crate::cli::error::plain;
+use crate::cli::registry_auth::requested_header;
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse, UpdateConfig};
 use crate::model::engine::task::TaskSpec;
@@ -28,17 +29,23 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
         apply(&mut spec, &args)?;
         networks::change(&ctx.client, &mut spec, &args.network_rm, &args.network_add)?;
         create::port_count(&spec)?;
+        let container = spec.task_template.container_spec.get_or_insert_default();
+        payloads::change(ctx, &mut container.secrets, &args.secret_rm, &args.secret_add)?;
+        payloads::change(ctx, &mut container.configs, &args.config_rm, &args.config_add)?;
+        let auth =
+            if args.with_registry_auth { requested_header(ctx, &container.image)? } else { None };
         if args.image.is_some() {
             let template = &mut spec.task_template;
             if let Some(before) = &pinned {
                 image::pin_as(template, before);
             } else {
-                lookup = image::pin(ctx, template, !args.no_resolve_image, None)?;
+                lookup = image::pin(ctx, template, !args.no_resolve_image, auth.as_deref())?;
                 pinned = Some(template.clone());
             }
         }
         let options = lookup.parameter('&');
-        let warnings = send(&ctx.client, &service.id, service.version.index, &spec, &options)?;
+        let client = ctx.client.with_registry_auth(auth.as_deref());
+        let warnings = send(&client, &service.id, service.version.index, &spec, &options)?;
         Ok((service.id, warnings))
     })?;
     warn(ctx, &warnings)?;
@@ -73,13 +80,8 @@ pub fn warn(ctx: &mut Context, warnings: &[String]) -> Result<(), CliError> {
 
 fn unsupported(args: &Update) -> Vec<(&'static str, bool)> {
     vec![
-        ("--config-add", !args.config_add.is_empty()),
-        ("--config-rm", !args.config_rm.is_empty()),
         ("--credential-spec", args.credential_spec.is_some()),
         ("--isolation", args.isolation.as_deref().is_some_and(|kind| kind != "default")),
-        ("--secret-add", !args.secret_add.is_empty()),
-        ("--secret-rm", !args.secret_rm.is_empty()),
-        ("--with-registry-auth", args.with_registry_auth),
     ]
 }
 

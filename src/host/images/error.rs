@@ -67,7 +67,7 @@ pub enum ImageError {
     /// The registry does not have the repository, or does not show it.
     #[error(
         "pull access denied for {repository}, repository does not exist or may require \
-         'docker login': denied: requested access to the resource is denied"
+         'skep login': denied: requested access to the resource is denied"
     )]
     Denied {
         /// The repository as people write it.
