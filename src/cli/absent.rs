@@ -36,7 +36,6 @@ const ABSENT: [(&str, &[&str]); 6] = [
             "run",
             "save",
             "search",
-            "stack",
             "start",
             "stats",
             "stop",

@@ -35,6 +35,7 @@ pub mod query;
 pub mod registry_auth;
 mod sending;
 pub mod service;
+pub mod stack;
 pub mod swarm;
 pub mod system;
 pub mod table;
@@ -236,6 +237,7 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
         Command::Pull(pull) => image::pull(&pull, ctx),
         Command::Secret(secret) => payload::secret(secret.command, ctx),
         Command::Service(service) => service::run(service.command, ctx),
+        Command::Stack(stack) => stack::run(stack.command, ctx),
         Command::Uninstall(uninstall) => machine::uninstall(&uninstall, ctx, hooks),
         Command::Upgrade(upgrade) => machine::upgrade(&upgrade, ctx, hooks),
         Command::Version(version) => system::version(&version, ctx),

@@ -48,6 +48,7 @@ pub fn default_host(command: &Command) -> Result<String, CliError> {
         | Command::Node(_)
         | Command::Pull(_)
         | Command::Service(_)
+        | Command::Stack(_)
         | Command::Swarm(_)
         | Command::System(_)
         | Command::Uninstall(_)

@@ -141,8 +141,8 @@ const TYPED: &[(&[&str], &str)] = &[
     ),
     (&["update", "--autolock"], "update --autolock true --"),
     (
-        &["stack", "deploy", "-c", "x.yaml", "web"],
-        "skep: 'skep stack' is a command of Docker that skep does not have yet",
+        &["compose", "up", "-d"],
+        "skep: 'skep compose' is a command of Docker that skep does not have yet",
     ),
     (
         &["secret", "--help"],

@@ -13,6 +13,7 @@ pub mod network;
 pub mod node;
 pub mod payload;
 pub mod service;
+pub mod stack;
 pub mod swarm;
 pub mod system;
 pub mod update;
@@ -58,6 +59,7 @@ pub enum Command {
     Pull(image::Pull),
     Secret(payload::Secret),
     Service(service::Service),
+    Stack(stack::Stack),
     Swarm(swarm::Swarm),
     System(system::System),
     Uninstall(machine::Uninstall),

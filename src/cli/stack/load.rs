@@ -1,0 +1,103 @@
+//! Runs the Compose loader on this machine's files, and prints its diagnostics.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use crate::base::escape;
+use crate::cli::context::error_line;
+use crate::cli::error::{CliError, plain};
+use crate::compose::diagnostic::{Diagnostic, Diagnostics};
+use crate::compose::load::{self as loader, STANDARD_INPUT, limits};
+use crate::compose::project::{Files, Project};
+
+/// The errors, and the warnings, that are printed. A last line says that there are more.
+const PRINTED_MAX: usize = 50;
+
+/// Longer diagnostics are shortened to this many bytes.
+const LINE_BYTES_MAX: usize = 1000;
+
+/// The flags that select and configure Compose files.
+#[derive(Debug, Default)]
+pub struct LoadOptions {
+    /// The values of `-c`, each a comma-separated list as in Docker. `-` is standard input.
+    pub files: Vec<String>,
+    /// The stack's name, which overrides the name in the files.
+    pub name: Option<String>,
+    /// The values of `--env-file`.
+    pub env_files: Vec<String>,
+    /// The values of `--profile`.
+    pub profiles: Vec<String>,
+    /// Whether `--skip-interpolation` is given.
+    pub skip_interpolation: bool,
+}
+
+/// The file system of this machine.
+#[derive(Debug)]
+pub struct HostFiles;
+
+impl Files for HostFiles {
+    fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        read_limited(File::open(path)?, limit)
+    }
+}
+
+fn read_limited(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Loads a project, prints its warnings, and returns its errors as one.
+pub fn load(options: &LoadOptions) -> Result<Project, CliError> {
+    let files = options.files.iter().flat_map(|list| list.split(','));
+    let files: Vec<String> = files.map(str::to_owned).collect();
+    let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
+        0 => None,
+        1 => Some(read_limited(io::stdin(), limits::FILE_BYTES).map_err(CliError::Input)?),
+        _ => return Err(plain("standard input can be read only once: give \"-c -\" once")),
+    };
+    let working_directory = std::env::current_dir()
+        .map_err(|error| plain(format!("cannot determine the working directory: {error}")))?;
+    // A variable that is not UTF-8 counts as unset.
+    let environment = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    let options = loader::Options {
+        working_directory,
+        environment,
+        files,
+        standard_input,
+        name: options.name.clone(),
+        env_files: options.env_files.clone(),
+        profiles: options.profiles.clone(),
+        skip_interpolation: options.skip_interpolation,
+    };
+    let (project, diagnostics) = loader::load(&options, &HostFiles);
+    report(diagnostics)?;
+    project.ok_or_else(|| plain("cannot load the Compose files"))
+}
+
+/// Prints the warnings to standard error, and returns the errors as one.
+pub fn report(diagnostics: Diagnostics) -> Result<(), CliError> {
+    for line in lines(&diagnostics.warnings, "warnings") {
+        error_line(&format!("WARNING: {line}"))?;
+    }
+    let errors = lines(&diagnostics.errors, "errors");
+    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+}
+
+fn lines(diagnostics: &[Diagnostic], noun: &str) -> Vec<String> {
+    let line = |diagnostic: &Diagnostic| {
+        let mut text = diagnostic.to_string();
+        if text.len() > LINE_BYTES_MAX {
+            text.replace_range(text.floor_char_boundary(LINE_BYTES_MAX).., "...");
+        }
+        escape::single_line(&text).into_owned()
+    };
+    let mut lines: Vec<String> = diagnostics.iter().take(PRINTED_MAX).map(line).collect();
+    if diagnostics.len() > PRINTED_MAX {
+        lines.push(format!("only the first {PRINTED_MAX} {noun} are shown"));
+    }
+    lines
+}

@@ -1,0 +1,122 @@
+//! Finds the Compose files and the `.env` file of a project.
+
+use std::path::{Path, PathBuf};
+
+use super::Options;
+use super::environment::Environment;
+use super::paths::directory_of;
+use super::reader::{Reader, Source};
+use super::session::Session;
+use crate::compose::node::Location;
+
+/// The names of a Compose file, in order of preference.
+const NAMES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+
+/// The names of the file that is merged into one of [`NAMES`].
+const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+/// Names that are used if the working directory has none of [`NAMES`].
+const STACK_NAMES: [&str; 2] = ["docker-stack.yml", "stack.yml"];
+
+/// The file name that stands for standard input.
+pub const STANDARD_INPUT: &str = "-";
+
+/// The inputs of a project.
+#[derive(Debug)]
+pub(super) struct Inputs {
+    /// The directory of the first file.
+    pub(super) directory: PathBuf,
+    pub(super) files: Vec<Source>,
+    pub(super) environment: Environment<'static>,
+}
+
+pub(super) fn discover(
+    options: &Options,
+    reader: &mut Reader<'_>,
+    session: &mut Session,
+) -> Inputs {
+    let working_directory = &options.working_directory;
+    let mut environment = Environment { outer: None, variables: options.environment.clone() };
+    let read = |name: &String| reader.required(&working_directory.join(name), None, session);
+    let mut env_files: Vec<Source> = options.env_files.iter().filter_map(read).collect();
+    // The working directory's `.env` may set `COMPOSE_FILE`.
+    let reads_local_env = options.env_files.is_empty() && options.files.is_empty();
+    if reads_local_env {
+        env_files.extend(reader.optional(&working_directory.join(".env"), session));
+    }
+    environment.add_files(&env_files, session);
+
+    let mut names: Vec<&str> = options.files.iter().map(String::as_str).collect();
+    if names.is_empty() {
+        let separator = environment.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty());
+        let listed = environment.get("COMPOSE_FILE").unwrap_or("").split(separator.unwrap_or(":"));
+        names.extend(listed.filter(|name| !name.is_empty()));
+    }
+    let read = |name: &&str| {
+        let path = working_directory.join(name);
+        match &options.standard_input {
+            Some(bytes) if *name == STANDARD_INPUT => {
+                Some(Source::decode(path, "standard input", bytes, session))
+            }
+            _ => reader.required(&path, None, session),
+        }
+    };
+    let mut files: Vec<Source> = names.iter().filter_map(read).collect();
+    if names.is_empty() {
+        files = default_files(working_directory, reader, session);
+    }
+
+    let directory =
+        files.first().map_or(working_directory.clone(), |file| directory_of(&file.path));
+    if options.env_files.is_empty() && !(reads_local_env && directory == *working_directory) {
+        let file = reader.optional(&directory.join(".env"), session);
+        environment.add_files(file.as_slice(), session);
+    }
+    Inputs { directory, files, environment }
+}
+
+/// Searches the working directory and then its parents.
+fn default_files(start: &Path, reader: &mut Reader<'_>, session: &mut Session) -> Vec<Source> {
+    for directory in start.ancestors() {
+        if let Some(file) = first_of(&NAMES, directory, reader, session) {
+            let overrides = first_of(&OVERRIDE_NAMES, directory, reader, session);
+            return std::iter::once(file).chain(overrides).collect();
+        }
+        if directory == start
+            && let Some(file) = first_of(&STACK_NAMES, directory, reader, session)
+        {
+            return vec![file];
+        }
+    }
+    if !session.is_incomplete {
+        let message = format!(
+            "no Compose file found; name one with -c, or create one of: {}, {}",
+            NAMES.join(", "),
+            STACK_NAMES.join(", ")
+        );
+        session.fail(&Location { file: start.display().to_string().into(), line: 0 }, "", message);
+    }
+    Vec::new()
+}
+
+fn first_of(
+    names: &[&str],
+    directory: &Path,
+    reader: &mut Reader<'_>,
+    session: &mut Session,
+) -> Option<Source> {
+    let read = |name: &&str| reader.optional(&directory.join(name), session);
+    let mut found = names.iter().filter_map(read).collect::<Vec<_>>().into_iter();
+    let first = found.next()?;
+    for other in found {
+        let message = format!("ignored in favour of {}; choose a file with -c", first.name);
+        session.warning(&other.line(0), "", message);
+    }
+    Some(first)
+}

@@ -1,0 +1,175 @@
+//! Loads Compose files into a [`Project`].
+//!
+//! 1. `discover` finds the files and the variables.
+//! 2. `yaml` parses each file, `document` interpolates it, and `convert` checks it against `schema`
+//!    and expands its short syntax.
+//! 3. `assemble` merges the files and resolves `include` and `extends`.
+//! 4. `finish` and `normalise` fill in defaults, and `consistency` checks references.
+//!
+//! Every step continues after an error, so that one run reports all errors. A step must therefore
+//! accept values of any type. No diagnostic quotes a value, other than a name or a path.
+
+mod assemble;
+mod command;
+mod consistency;
+mod convert;
+mod discover;
+mod document;
+mod dotenv;
+mod environment;
+mod extends;
+mod finish;
+mod interpolate;
+mod kind;
+pub mod limits;
+mod merge;
+mod normalise;
+mod paths;
+mod ports;
+mod reader;
+mod scalar;
+mod schema;
+mod session;
+mod short;
+mod yaml;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use assemble::{Assembler, ParsedFile};
+use discover::Inputs;
+pub use discover::STANDARD_INPUT;
+use environment::Environment;
+use reader::Reader;
+use session::Session;
+use yaml::Content;
+
+use super::diagnostic::Diagnostics;
+use super::node::{Location, Node};
+use super::project::{Files, Project};
+
+/// The variable that holds the project's name.
+const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+
+/// What to load.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The absolute directory against which `files` and `env_files` resolve.
+    pub working_directory: PathBuf,
+    /// The environment of the process.
+    pub environment: BTreeMap<String, String>,
+    /// The Compose files in merge order. If there are none, the default files are searched for.
+    pub files: Vec<String>,
+    /// The content of the file [`STANDARD_INPUT`].
+    pub standard_input: Option<Vec<u8>>,
+    /// The project's name. It is used unchanged and overrides the name in the files.
+    pub name: Option<String>,
+    /// The files to read instead of `.env`.
+    pub env_files: Vec<String>,
+    /// The active profiles. If there are none, `COMPOSE_PROFILES` lists them.
+    pub profiles: Vec<String>,
+    /// Leaves variables and `env_file` unresolved, and references unchecked.
+    pub skip_interpolation: bool,
+}
+
+/// Loads a project. It is `None` exactly if the diagnostics contain an error.
+pub fn load(options: &Options, files: &dyn Files) -> (Option<Project>, Diagnostics) {
+    let mut session = Session::new(options.skip_interpolation);
+    let mut reader = Reader::new(files, &options.working_directory);
+    let project = load_project(options, &mut reader, &mut session);
+    let diagnostics = session.into_diagnostics();
+    (project.filter(|_| diagnostics.errors.is_empty()), diagnostics)
+}
+
+fn load_project(
+    options: &Options,
+    reader: &mut Reader<'_>,
+    session: &mut Session,
+) -> Option<Project> {
+    let Inputs { directory, files, mut environment } = discover::discover(options, reader, session);
+    let files: Vec<_> = files.into_iter().map(|file| ParsedFile::new(file, session)).collect();
+    let first_file = files.first()?.source.line(0);
+    let name = match &options.name {
+        Some(name) => name.clone(),
+        None => default_name(&files, &directory, &environment),
+    };
+    if name.len() > limits::NAME_BYTES {
+        let message = format!("the name exceeds the limit of {} bytes", limits::NAME_BYTES);
+        session.fail(&first_file, "name", message);
+    }
+    environment.variables.insert(NAME_VARIABLE.to_owned(), name.clone());
+
+    let (including, content_variables) = (Vec::new(), BTreeMap::new());
+    let mut assembler =
+        Assembler { directory: &directory, reader, session, including, content_variables };
+    let mut root = assembler.assemble(&files, Path::new("."), &environment);
+    let mut variables = assembler.content_variables;
+    if session.is_incomplete {
+        return None;
+    }
+    if root.entries().next().is_none() {
+        session.error(&first_file, "", "the file is empty; define services under \"services:\"");
+    }
+    finish::finish(&mut root, session);
+    let inactive = normalise::apply_profiles(&mut root, &active_profiles(options, &environment));
+    normalise::normalise(&mut root, &name, session);
+    if !options.skip_interpolation {
+        environment.read_service_files(&mut root, &directory, reader, session);
+        consistency::check(&mut root, &inactive, session);
+    }
+    warn_of_unknown_profiles(options, &root, &first_file, session);
+    variables.extend(environment.variables);
+    Some(Project { directory, environment: variables, root })
+}
+
+/// The name from the environment, the last file that has one, or the directory, in Compose's
+/// alphabet. Interpolation needs the name, so this function reads it from the unconverted files.
+fn default_name(files: &[ParsedFile], directory: &Path, environment: &Environment<'_>) -> String {
+    let in_files = files.iter().flat_map(|file| &file.documents).rev().find_map(|document| {
+        let Content::Map(root) = &*document.content else { return None };
+        let (Content::Plain(text) | Content::Quoted(text)) = &*root.get("name")?.content else {
+            return None;
+        };
+        // Converting the document reports the errors.
+        let (at, mut discarded) = (Location::default(), Session::default());
+        let lookup = |name: &str| environment.get(name);
+        Some(
+            interpolate::interpolate(text, &lookup, (&at, ""), &mut discarded)
+                .unwrap_or_default()
+                .text,
+        )
+    });
+    let of_directory = directory.file_name().map(|name| name.to_string_lossy());
+    let candidates = [environment.get(NAME_VARIABLE), in_files.as_deref(), of_directory.as_deref()];
+    let mut names = candidates.into_iter().flatten().map(|name| {
+        let mut name = name.to_ascii_lowercase();
+        name.retain(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
+        name.trim_start_matches(['_', '-']).to_owned()
+    });
+    names.find(|name| !name.is_empty()).unwrap_or_else(|| "default".to_owned())
+}
+
+fn active_profiles<'a>(
+    options: &'a Options,
+    environment: &'a Environment<'_>,
+) -> BTreeSet<&'a str> {
+    if options.profiles.is_empty() {
+        environment.get("COMPOSE_PROFILES").unwrap_or("").split(',').map(str::trim).collect()
+    } else {
+        options.profiles.iter().map(String::as_str).collect()
+    }
+}
+
+fn warn_of_unknown_profiles(
+    options: &Options,
+    root: &Node,
+    file: &Location,
+    session: &mut Session,
+) {
+    let profiles =
+        root.entries_at("services").flat_map(|(_, service)| service.items_at("profiles"));
+    let known: BTreeSet<&str> = profiles.filter_map(Node::as_str).chain(["*"]).collect();
+    for profile in options.profiles.iter().filter(|profile| !known.contains(profile.as_str())) {
+        session.warning(file, "", format!("no service is in the profile \"{profile}\""));
+    }
+}
