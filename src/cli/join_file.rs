@@ -7,7 +7,9 @@ use argh::{ArgsInfo, FromArgs};
 
 use super::args::swarm::{Join, Swarm, SwarmCommand};
 use super::args::{Command, Skep};
+use super::argv::Stop;
 use super::error::{CliError, plain};
+use super::text_input::{self, Problem, is_blank};
 use super::{argv, explain, parse};
 
 /// Width of what is told about it.
@@ -16,8 +18,13 @@ const COLUMNS: usize = 80;
 /// Bytes of the file.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// Commands that may stand before the arguments.
-const COMMANDS: [&str; 3] = ["skep join", "skep swarm join", "docker swarm join"];
+/// The start of every join token.
+const TOKEN_PREFIX: &str = "SWMTKN-";
+
+/// What word processors put in place of `--` and quotes.
+const TYPOGRAPHIC: [char; 7] = ['–', '—', '“', '”', '„', '‘', '’'];
+
+const REMEDY: &str = "save the output of 'skep join-token worker' in the file";
 
 /// The arguments, completed from the file that the manager's place names. The command line's own win.
 pub(super) fn complete(command: &mut Command) -> Result<(), CliError> {
@@ -27,15 +34,13 @@ pub(super) fn complete(command: &mut Command) -> Result<(), CliError> {
         return Ok(());
     };
     let Some(path) = join.manager.strip_prefix('@') else { return Ok(()) };
-    let file = |source| CliError::File { path: path.to_owned(), source };
-    let size = std::fs::metadata(path).map_err(file)?.len();
-    if size > BYTES_MAX {
-        return Err(plain(format!("{path}: larger than {BYTES_MAX} bytes")));
-    }
-    let text = std::fs::read_to_string(path).map_err(file)?;
-    let kept = read(&text).map_err(|why| plain(format!("{path}: {why}")))?;
+    let text = text_input::read(path, BYTES_MAX, in_comment)?;
+    let kept = read(&text).map_err(|problem| problem.in_file(path))?;
     // The token, or its file: one that is named here replaces both of the file's.
     if join.token.is_none() && join.token_file.is_none() {
+        if kept.token.is_none() && kept.token_file.is_none() {
+            return Err(plain(format!("{path}: no token; pass --token, or {REMEDY}")));
+        }
         (join.token, join.token_file) = (kept.token, kept.token_file);
     }
     join.advertise_addr = join.advertise_addr.take().or(kept.advertise_addr);
@@ -48,23 +53,84 @@ pub(super) fn complete(command: &mut Command) -> Result<(), CliError> {
     Ok(())
 }
 
-fn read(text: &str) -> Result<Join, String> {
-    let command = |line: &str| {
-        COMMANDS.iter().find_map(|command| line.trim().strip_prefix(command).map(str::to_owned))
+fn in_comment(line_start: &str) -> bool {
+    line_start.split(is_blank).any(|word| word.starts_with('#'))
+}
+
+/// The text after `skep join`, if the line is that command. A prompt, `sudo` and a path may
+/// precede it.
+fn after_command(line: &str) -> Option<&str> {
+    let mut rest = line;
+    let mut words = std::iter::from_fn(|| {
+        let word;
+        (word, rest) = rest.trim_start().split_once(' ').unwrap_or((rest.trim_start(), ""));
+        Some(word).filter(|word| !word.is_empty())
+    });
+    let is_prefix = |word: &str| word == "sudo" || word.starts_with('-') || word.ends_with('$');
+    let program = words.find(|word| !is_prefix(word))?.rsplit('/').next()?;
+    let command = words.find(|word| *word != "swarm")?;
+    (matches!(program, "skep" | "docker") && command == "join").then_some(rest)
+}
+
+/// The arguments with their line numbers. If the file has a `skep join` command, the text around
+/// the command is ignored, but lines with further flags or a single word continue it.
+fn arguments(text: &str) -> Result<Vec<(usize, String)>, Problem> {
+    let text = text.replace(|c| is_blank(c) && c != '\n', " ");
+    let mut lines: Vec<(usize, &str)> = (1..).zip(text.lines()).collect();
+    let command = lines.iter().enumerate().find_map(|(at, it)| Some((at, after_command(it.1)?)));
+    if let Some((at, rest)) = command {
+        let continues = |(_, line): &&(usize, &str)| {
+            let mut words =
+                line.split_whitespace().take_while(|word| !word.starts_with(['#', '\\']));
+            words.next().is_none_or(|first| first.starts_with('-')) || words.next().is_none()
+        };
+        let following = lines[at + 1..].iter().take_while(continues).copied();
+        lines = std::iter::once((at + 1, rest)).chain(following).collect();
+    }
+    let mut all = Vec::new();
+    for (number, line) in lines {
+        let line = line.trim_end().trim_end_matches('\\');
+        let words = parse::words::parse(line).map_err(|why| Problem::at(number, why))?;
+        if words.iter().any(|word| word.starts_with(TYPOGRAPHIC) || word.ends_with(TYPOGRAPHIC)) {
+            let cause = "a typographic dash or quote; replace it with -- or \"";
+            return Err(Problem::at(number, cause));
+        }
+        all.extend(words.into_iter().map(|word| (number, word)));
+    }
+    Ok(all)
+}
+
+fn read(text: &str) -> Result<Join, Problem> {
+    let arguments = arguments(text)?;
+    let mut words = vec!["join".to_owned()];
+    for (_, word) in &arguments {
+        if word.starts_with(TOKEN_PREFIX) && words.last().is_some_and(|it| it != "--token") {
+            words.push("--token".to_owned());
+        }
+        words.push(word.clone());
+    }
+    let whole_file = |cause: &str| Problem { line: None, cause: format!("{cause}; {REMEDY}") };
+    let invocation = match argv::normalise(Skep::get_args_info(), &words) {
+        Ok(invocation) => invocation,
+        Err(_) if arguments.is_empty() => {
+            return Err(whole_file("no token and no manager address"));
+        }
+        Err(Stop::Count(..)) => return Err(whole_file("expected exactly one manager address")),
+        Err(stop) => {
+            let cause = explain(&stop, COLUMNS).0;
+            let names = |word: &str| cause.lines().take(1).any(|it| it.contains(word));
+            let flag = arguments.iter().find(|(_, word)| word.starts_with('-') && names(word));
+            return Err(Problem { line: flag.map(|(line, _)| *line), cause });
+        }
     };
-    let printed = text.lines().find_map(command);
-    let mut words = parse::words::parse(printed.as_deref().unwrap_or(text))?;
-    words.insert(0, "join".to_owned());
-    let told = |stop| explain(&stop, COLUMNS).0;
-    let invocation = argv::normalise(Skep::get_args_info(), &words).map_err(told)?;
     let words: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
     match Skep::from_args(&["skep"], &words).map(|skep| skep.command) {
         Ok(Command::Join(join)) if join.manager.starts_with('@') => {
-            Err("it names another file".to_owned())
+            Err(whole_file("it names another file"))
         }
         Ok(Command::Join(join)) => Ok(join),
-        Ok(_) => Err("it holds no arguments of a join".to_owned()),
-        Err(exit) => Err(exit.output.trim_end().to_owned()),
+        Ok(_) => Err(whole_file("it holds no arguments of a join")),
+        Err(exit) => Err(whole_file(exit.output.trim_end())),
     }
 }
 
@@ -73,21 +139,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_and_what_is_written_by_hand() {
-        let printed = "To add a worker to this swarm, run the following command:\n\n    \
-                       skep join --token SWMTKN-1-a-b 10.0.0.1:2377\n\n";
-        let join = read(printed).unwrap();
-        assert_eq!(
-            (join.token.as_deref(), join.manager.as_str()),
-            (Some("SWMTKN-1-a-b"), "10.0.0.1:2377")
-        );
-        let written =
-            "# the first board\n--retry --availability drain # for now\n--token=t\npi-1\n";
-        let join = read(written).unwrap();
-        assert!(join.retry && join.manager == "pi-1");
-        assert_eq!(join.availability.as_deref(), Some("drain"));
-        for bad in ["", "--nope x", "@other", "a b", "--token"] {
-            assert!(read(bad).is_err(), "{bad:?}");
+    fn printed_pasted_and_typed_files_give_the_same_arguments() {
+        for text in [
+            "$ skep join-token worker\nTo add a worker, run:\n\n    skep join --retry --token \
+             SWMTKN-1 pi:2377\n\nTo add a manager, run 'skep join-token manager'.\n",
+            "sudo skep join --retry --token SWMTKN-1 pi:2377",
+            "pi@pi:~$ sudo -E /usr/bin/skep  swarm join --token=SWMTKN-1 pi:2377\n--retry\n",
+            "#!/bin/sh\n# skep join old\ndocker swarm join \\\n --token SWMTKN-1 \\ \n pi:2377 \\\n --retry",
+            "\u{a0}skep\u{a0}join\t--token\u{202f}SWMTKN-1\u{200b} pi:2377 --retry",
+            "# Bob's board\n--retry # for now\n--token\n'SWMTKN-1'\npi:2377\n",
+            "SWMTKN-1\npi:2377\n--retry",
+        ] {
+            let join = read(text).unwrap_or_else(|problem| panic!("{text:?}: {problem:?}"));
+            let found = (join.token.as_deref(), join.manager.as_str(), join.retry);
+            assert_eq!(found, (Some("SWMTKN-1"), "pi:2377", true), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_line_and_the_cause() {
+        for (text, line, cause) in [
+            ("", None, "no token and no manager address"),
+            ("# later\n", None, "no token and no manager address"),
+            ("skep join --token t", None, "exactly one manager address"),
+            ("a b", None, "exactly one manager address"),
+            ("@other", None, "names another file"),
+            ("pi\n--nope", Some(2), "unknown flag: --nope"),
+            ("pi\n\n--token", Some(3), "needs an argument"),
+            ("#\nskep join –token t pi", Some(2), "typographic dash"),
+            ("pi\n--token 't", Some(2), "closing quote"),
+        ] {
+            let problem = read(text).unwrap_err();
+            assert!(problem.line == line && problem.cause.contains(cause), "{text:?}: {problem:?}");
         }
     }
 }

@@ -44,6 +44,7 @@ pub mod template;
 pub mod template_functions;
 mod template_run;
 mod template_types;
+mod text_input;
 pub mod unlock;
 pub mod volume;
 

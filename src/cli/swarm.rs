@@ -167,6 +167,9 @@ fn ensure_daemon(
     }
 }
 
+/// The size limit of `--token-file`.
+const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
+
 /// Makes this machine a node of a swarm.
 pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
@@ -174,8 +177,8 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
         (Some(_), Some(_)) => return Err(plain("name the token or its file, not both")),
         (Some(token), None) => token,
         (None, Some(path)) => {
-            let text = std::fs::read_to_string(&path)
-                .map_err(|err| plain(format!("cannot read the token from {path}: {err}")))?;
+            let text = super::text_input::read(&path, TOKEN_FILE_BYTES_MAX, |_| false)
+                .map_err(|err| plain(format!("cannot read the token: {err}")))?;
             text.trim().to_owned()
         }
         (None, None) => {

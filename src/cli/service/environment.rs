@@ -1,38 +1,33 @@
 //! `--env` and `--env-file`: what a container's environment becomes.
 
+use std::collections::BTreeSet;
+
 use crate::cli::CliError;
-use crate::cli::error::plain;
+use crate::cli::text_input::{self, Problem, is_blank};
 
 /// Bytes of a file with variables.
 const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
 
+/// Characters of an invalid name that an error shows.
+const SHOWN_CHARS_MAX: usize = 60;
+
 /// Variables of files and flags in their order; a later one replaces an earlier one of its name.
 pub fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError> {
-    let mut out = Vec::new();
+    let mut all = Vec::new();
     for path in files {
-        let file = |source| CliError::File { path: path.clone(), source };
-        let size = std::fs::metadata(path).map_err(file)?.len();
-        if size > ENV_FILE_BYTES_MAX {
-            return Err(plain(format!("{path}: larger than {ENV_FILE_BYTES_MAX} bytes")));
-        }
-        let text = std::fs::read_to_string(path).map_err(file)?;
-        for variable in lines(&text, |name| std::env::var(name).ok())? {
-            replace(&mut out, variable);
-        }
+        let text = text_input::read(path, ENV_FILE_BYTES_MAX, is_comment)?;
+        let variables = lines(&text, |name| std::env::var(name).ok());
+        all.extend(variables.map_err(|problem| problem.in_file(path))?);
     }
     for flag in flags {
         let own = || std::env::var(flag).ok().map(|value| format!("{flag}={value}"));
         let variable = if flag.contains('=') { None } else { own() };
-        replace(&mut out, variable.unwrap_or_else(|| flag.clone()));
+        all.push(variable.unwrap_or_else(|| flag.clone()));
     }
-    Ok(out)
-}
-
-/// Adds a variable; one of the same name is removed first.
-fn replace(variables: &mut Vec<String>, new: String) {
-    let name = name(&new).to_owned();
-    variables.retain(|old| self::name(old) != name);
-    variables.push(new);
+    let mut seen = BTreeSet::new();
+    let mut last: Vec<_> = all.iter().rev().filter(|it| seen.insert(name(it))).cloned().collect();
+    last.reverse();
+    Ok(last)
 }
 
 /// Puts a variable in the place of that of its name, or at the end.
@@ -55,30 +50,36 @@ pub fn name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
 }
 
-/// The variables of a file: `K=V`, or `K` alone for one's own, `#` for comments.
-fn lines(text: &str, own: impl Fn(&str) -> Option<String>) -> Result<Vec<String>, CliError> {
+fn is_comment(line: &str) -> bool {
+    line.trim_start_matches(is_blank).starts_with('#')
+}
+
+/// The variables of a file: `K=V`, or `K` alone for one's own, `#` for comments. As in Docker, a
+/// value is taken literally, including quotes.
+fn lines(text: &str, own: impl Fn(&str) -> Option<String>) -> Result<Vec<String>, Problem> {
     let mut out = Vec::new();
-    for line in text.trim_start_matches('\u{feff}').lines() {
-        let line = line.trim_start();
-        if line.is_empty() || line.starts_with('#') {
+    for (number, line) in (1..).zip(text.lines()) {
+        let line = line.trim_start_matches(is_blank);
+        if line.is_empty() || is_comment(line) {
             continue;
         }
+        let exported = line.strip_prefix("export").filter(|rest| rest.starts_with(is_blank));
+        let line = exported.unwrap_or(line).trim_start_matches(is_blank);
         let (key, value) = match line.split_once('=') {
-            Some((key, value)) => (key, Some(value)),
-            None => (line, None),
+            Some((key, value)) => (key, Some(value.to_owned())),
+            None => (line.trim_end_matches(is_blank), None),
         };
-        if key.contains([' ', '\t']) {
-            let why = format!("variable '{key}' contains whitespaces");
-            return Err(plain(format!("poorly formatted environment: {why}")));
-        }
+        let invalid = |why: &str| {
+            Problem::at(number, format!("poorly formatted environment: {why}; write NAME=VALUE"))
+        };
         if key.is_empty() {
-            let why = format!("no variable name on line '{line}'");
-            return Err(plain(format!("poorly formatted environment: {why}")));
+            return Err(invalid("no variable name"));
         }
-        match value {
-            Some(value) => out.push(format!("{key}={value}")),
-            None => out.extend(own(key).map(|value| format!("{key}={value}"))),
+        if key.contains(is_blank) {
+            let shown: String = key.chars().take(SHOWN_CHARS_MAX).collect();
+            return Err(invalid(&format!("variable {shown:?} contains whitespace")));
         }
+        out.extend(value.or_else(|| own(key)).map(|value| format!("{key}={value}")));
     }
     Ok(out)
 }
@@ -90,13 +91,27 @@ mod tests {
     #[test]
     fn a_file_of_variables() {
         let own = |name: &str| (name == "HOME").then(|| "/root".to_owned());
-        let text = "\u{feff}# comment\n\n A=1\nB=a b=c \nHOME\nNONE\nC=\n";
-        assert_eq!(lines(text, own).unwrap(), ["A=1", "B=a b=c ", "HOME=/root", "C="]);
-        for (text, why) in [
-            ("a b=c", "poorly formatted environment: variable 'a b' contains whitespaces"),
-            ("=c", "poorly formatted environment: no variable name on line '=c'"),
+        for (text, variables) in [
+            ("", &[][..]),
+            (
+                "# comment\n\n A=1\nB=a b=c \nHOME\nNONE\nC=\n",
+                &["A=1", "B=a b=c ", "HOME=/root", "C="],
+            ),
+            (
+                "export A=1\nexport\u{a0} HOME \nexport=2\nexports=3",
+                &["A=1", "HOME=/root", "export=2", "exports=3"],
+            ),
+            ("\u{a0}A='\u{a0}'\n\u{feff}# second file\n\u{200b}B=1", &["A='\u{a0}'", "B=1"]),
         ] {
-            assert_eq!(lines(text, own).unwrap_err().to_string(), why);
+            assert_eq!(lines(text, own).unwrap(), variables, "{text:?}");
+        }
+        for (text, why) in [
+            ("#\na b=c", "variable \"a b\" contains whitespace"),
+            ("\na\u{a0}=c", "variable \"a\\u{a0}\" contains whitespace"),
+            ("A=1\n=secret", "no variable name"),
+        ] {
+            let cause = format!("poorly formatted environment: {why}; write NAME=VALUE");
+            assert_eq!(lines(text, own), Err(Problem::at(2, cause)));
         }
     }
 
