@@ -201,7 +201,7 @@ fn sample(kind: &str) -> &'static str {
         "filter" => "name=x",
         "pref" => "spread=node.labels.x",
         "command" => "sh -c ls",
-        "device" => "/dev/null",
+        "device" | "tmpfs" => "/dev/null",
         "ipNetSlice" => "10.20.0.0/16",
         _ => "10.0.0.1",
     }

@@ -296,7 +296,13 @@ impl Steps {
             resources: prepare.task.spec.resources.clone(),
             log: prepare.task.spec.log.clone(),
             image: self.view(image)?,
-            netns: if on_host { Netns::Host } else { Netns::Pinned(self.net.netns_path(task)) },
+            netns: if on_host {
+                Netns::Host
+            } else if prepare.task.spec.has_no_network() {
+                Netns::Own
+            } else {
+                Netns::Pinned(self.net.netns_path(task))
+            },
             etc_hosts,
             etc_resolv_conf: resolv_conf(prepare, self.net.names().gateway),
             lease: shim_grace(&prepare.task),

@@ -13,9 +13,10 @@ fn network<'a>(prepare: &'a Prepare, own: &Address) -> Option<&'a Network> {
     prepare.networks.iter().find(|network| network.id == own.network)
 }
 
-/// The network that a task wants: its addresses on the networks that are known; `None` on the host's.
+/// The network that a task wants: its addresses on the networks that are known. `None` on
+/// the networks `host` and `none`, where the task's address stays unused.
 pub(super) fn task_net(task: TaskId, prepare: &Prepare) -> Option<TaskNet> {
-    if prepare.task.spec.is_on_host() {
+    if prepare.task.spec.is_on_host() || prepare.task.spec.has_no_network() {
         return None;
     }
     let own = || prepare.task.addresses.iter();
@@ -55,6 +56,9 @@ pub(super) fn hosts(prepare: &Prepare, hostname: &str, gateway: Ipv4Addr) -> Str
 /// The addresses that the task's own name stands for. Programs tell the first one to others, so one
 /// on a user's network goes before that of published ports, and the way to the outside is last.
 fn own_names(prepare: &Prepare) -> Vec<Ipv4Addr> {
+    if prepare.task.spec.has_no_network() {
+        return vec![Ipv4Addr::LOCALHOST];
+    }
     let rank = |own: &&Address| match network(prepare, own) {
         Some(network) if network.name == GWBRIDGE => 2,
         Some(network) if network.ingress => 1,

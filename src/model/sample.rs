@@ -125,6 +125,7 @@ fn container() -> ContainerSpec {
             gid: 10,
             mode: 0o444,
         }],
+        ..ContainerSpec::default()
     }
 }
 

@@ -16,9 +16,13 @@ use super::task::Address;
 use crate::base::id::{ConfigId, NetworkId, SecretId, ServiceId};
 use crate::base::time::{Span, Wall};
 
+mod options;
 mod port;
 mod update;
 
+pub use self::options::{
+    Confinement, ContainerOptions, DeviceRule, LocalNetwork, check_tmpfs_option,
+};
 pub use self::port::{Port, Protocol, PublishMode};
 pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 
@@ -136,6 +140,12 @@ impl TaskSpec {
         self.networks.iter().any(|attachment| attachment.network == HOST)
     }
 
+    /// Its tasks have only a loopback interface.
+    #[must_use]
+    pub fn has_no_network(&self) -> bool {
+        self.container.options.network == Some(LocalNetwork::None)
+    }
+
     /// The cluster's networks that it is attached to.
     pub fn attached(&self) -> impl Iterator<Item = NetworkId> + Clone {
         let all = self.networks.iter().map(|attachment| attachment.network);
@@ -243,6 +253,9 @@ pub struct ContainerSpec {
     pub secrets: Vec<FileRef<SecretId>>,
     /// Configs, each a file.
     pub configs: Vec<FileRef<ConfigId>>,
+    /// Options that Docker's services lack, such as `privileged`.
+    #[serde(with = "Since::<3>")]
+    pub options: ContainerOptions,
 }
 
 /// Resolver settings.

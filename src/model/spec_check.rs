@@ -4,6 +4,7 @@
 //! working.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +13,8 @@ use super::hop;
 use super::image_ref::Reference;
 use super::route::{LISTENERS_MAX, Source};
 use super::service::{
-    ContainerSpec, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
-    RestartPolicy, ServiceSpec, TaskSpec,
+    ContainerSpec, DeviceRule, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
+    RestartPolicy, ServiceSpec, TaskSpec, check_tmpfs_option,
 };
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
@@ -23,6 +24,12 @@ pub const NANO_CPUS_MIN: u64 = 1_000_000;
 
 /// Smallest memory limit or reservation.
 pub const MEMORY_BYTES_MIN: u64 = 4 << 20;
+
+/// The CPU shares that the kernel accepts.
+const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
+
+/// Prefixes of the kernel settings that belong to an IPC namespace.
+const IPC_SYSCTLS: [&str; 4] = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."];
 
 /// Most replicas of one service: a typing error must not fill a small board.
 pub const REPLICAS_MAX: u64 = 100_000;
@@ -82,6 +89,7 @@ impl ServiceSpec {
         check_mode(&self)?;
         check_endpoint(&self)?;
         check_host_network(&self)?;
+        check_options(&self)?;
         Ok(ValidSpec(self))
     }
 
@@ -188,6 +196,34 @@ fn check_file_targets(container: &ContainerSpec) -> Result<(), BadSpec> {
                  both a file and a directory"
             ));
         }
+    }
+    Ok(())
+}
+
+fn check_options(spec: &ServiceSpec) -> Result<(), BadSpec> {
+    let container = &spec.task.container;
+    let options = &container.options;
+    for rule in &options.device_rules {
+        DeviceRule::parse(rule).map_err(BadSpec)?;
+    }
+    for option in container.mounts.iter().flat_map(|mount| &mount.tmpfs_options) {
+        check_tmpfs_option(option).map_err(BadSpec)?;
+    }
+    let shares = options.cpu_shares;
+    if shares != 0 && !CPU_SHARES.contains(&shares) {
+        let (min, max) = CPU_SHARES.into_inner();
+        return refuse(format!("invalid CPU shares {shares}: use a value from {min} to {max}"));
+    }
+    let is_ipc = |name: &&String| IPC_SYSCTLS.iter().any(|prefix| name.starts_with(prefix));
+    if let Some(name) = container.sysctls.keys().find(is_ipc).filter(|_| options.host_ipc) {
+        return refuse(format!(
+            "sysctl {name:?} is not allowed in the host's IPC namespace: set it on the node"
+        ));
+    }
+    if spec.task.has_no_network() && !spec.endpoint.ports.is_empty() {
+        return refuse(
+            "a service on network none cannot publish ports: remove the ports or the network",
+        );
     }
     Ok(())
 }

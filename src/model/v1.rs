@@ -299,6 +299,7 @@ impl From<ContainerSpec> for now::ContainerSpec {
             health: old.health,
             secrets: Vec::new(),
             configs: Vec::new(),
+            options: Default::default(),
         }
     }
 }

@@ -21,6 +21,8 @@ pub(super) use crate::base::shim_wire::PID_FILE;
 pub(super) const RUNC_LOG: &str = "runc.log";
 /// Where runc sends the terminal's master.
 pub(super) const CONSOLE_SOCKET: &str = "console.sock";
+/// The container's standard input, if it stays open.
+const STDIN_FIFO: &str = "stdin";
 
 /// How much of runc's log is looked at for the error.
 const LOG_BYTES_MAX: usize = 8 * 1024;
@@ -110,6 +112,10 @@ pub(super) fn create(args: &Args, ends: Ends) -> io::Result<Pid> {
     match ends {
         Ends::Pipes { stdout, stderr } => {
             runc.stdout(stdout).stderr(stderr);
+            if args.open_stdin {
+                // The container's end counts as a writer, so a read never reaches the end.
+                runc.stdin(output_fifo(&args.dir.join(STDIN_FIFO))?.1);
+            }
         }
         Ends::Console => {
             runc.arg("--console-socket").arg(args.dir.join(CONSOLE_SOCKET));

@@ -309,6 +309,9 @@ impl Container {
             return;
         }
         self.pid = None;
+        if let Some(cgroup) = &self.args.kill_cgroup {
+            super::leftovers::kill_all(cgroup);
+        }
         let kills = self.args.oom.as_deref().map_or(0, record::oom_kills);
         let exit = Exit {
             code: end.code(),

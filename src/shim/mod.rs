@@ -35,6 +35,7 @@ mod container;
 mod exec;
 pub mod init;
 mod lease;
+mod leftovers;
 mod log;
 mod reap;
 mod record;
@@ -59,6 +60,10 @@ struct Args {
     /// The file of the container's memory cgroup with a line `oom_kill N`.
     oom: Option<PathBuf>,
     tty: bool,
+    /// Without a terminal, standard input blocks instead of reporting the end of the file.
+    open_stdin: bool,
+    /// The cgroup whose processes are killed when the first process exits.
+    kill_cgroup: Option<PathBuf>,
     /// None for a container that runs whether its node is heard of or not.
     lease: Option<lease::Terms>,
     /// How long `runc create` and `runc start` may take.
@@ -270,6 +275,8 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, SetupError> {
         create_limit: Duration::from_secs(number(find("create-seconds"), "create-seconds")?),
         start_limit: Duration::from_secs(number(find("start-seconds"), "start-seconds")?),
         tty: find("tty").is_some_and(|value| value.as_bytes() == b"1"),
+        open_stdin: find("stdin").is_some_and(|value| value.as_bytes() == b"1"),
+        kill_cgroup: find("kill-cgroup").map(PathBuf::from),
         lease: find("lease").map(|file| terms(file, &pairs)).transpose()?,
     })
 }

@@ -48,6 +48,56 @@ fn a_container_is_what_its_flags_say() {
 }
 
 #[test]
+fn the_options_of_docker_run_are_set_shown_and_removed() {
+    let node = Node::swarm();
+    node.load_busybox("busybox:1");
+    let run = |words: &str, tail: &[&str]| {
+        node.ok(&words.split_whitespace().chain(tail.iter().copied()).collect::<Vec<_>>())
+    };
+    let env = node.dir.join("saved.env");
+    std::fs::write(&env, b"\xef\xbb\xbf# f\xfcr\rexport A=b\r").unwrap();
+    let script = "echo $V $A $(ls /sys/class/net | busybox grep -E '^(eth|lo)') \
+        $(busybox grep Seccomp: /proc/self/status); exec sleep 1000";
+    run(
+        "service create -qd --name all --init -e V=1 --network none --privileged --pid host \
+         --ipc host --shm-size 1m --cpu-shares 512 --tmpfs /t:exec,uid=7 \
+         --security-opt seccomp:unconfined --security-opt no-new-privileges --device-cgroup-rule",
+        &["c 60:* r", "--env-file", env.to_str().unwrap(), "busybox:1", "sh", "-c", script],
+    );
+    let wait_for = |line: &str| {
+        node.wait(line, || run("service logs --raw all", &[]).contains(line).then_some(()));
+    };
+    wait_for("1 b lo Seccomp: 0");
+    let shown = [
+        " Privileged:\ttrue\n",
+        " SecurityOpt:\tno-new-privileges, seccomp=unconfined\n",
+        " PidMode:\thost\n",
+        " IpcMode:\thost\n",
+        " ShmSize:\t1MiB\n",
+        " CpuShares:\t512\n",
+        " DeviceCgroupRules:\tc 60:* r\n",
+        "  Options:\texec,uid=7\n",
+        "Networks: none\n",
+    ];
+    let pretty = run("service inspect --pretty all", &[]);
+    assert!(shown.iter().all(|line| pretty.contains(line)), "{pretty}");
+
+    run(
+        "service update -qd --env-add V=2 --network-rm none --network-add bridge \
+         --privileged=false --pid private --ipc private --shm-size 0 --cpu-shares 0 --tmpfs-rm /t \
+         --security-opt-rm seccomp --security-opt-rm no-new-privileges --device-cgroup-rule-rm",
+        &["c 60:* r", "all"],
+    );
+    wait_for("2 b eth0 lo Seccomp: 2");
+    let pretty = run("service inspect --pretty all", &[]);
+    let mut names = shown[..8].iter().filter_map(|line| line.split('\t').next());
+    assert!(
+        !names.any(|it| pretty.contains(it)) && pretty.contains("Networks: bridge"),
+        "{pretty}"
+    );
+}
+
+#[test]
 fn a_port_that_nobody_named_is_chosen_and_told() {
     let node = Node::swarm();
     let create = ["service", "create", "-q", "-d", "--name"];

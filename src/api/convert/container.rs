@@ -8,7 +8,7 @@ use crate::model::service::{
     RestartCondition, RestartPolicy, TaskSpec,
 };
 
-use super::{int, nanos, node, payload};
+use super::{container_options, int, nanos, node, payload};
 
 /// What each task runs.
 #[must_use]
@@ -27,6 +27,10 @@ pub fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
                 aliases: network.aliases.clone(),
                 driver_opts: Labels::new(),
             })
+            .chain(spec.container.options.network.map(|local| task_json::NetworkAttachmentConfig {
+                target: local.name().to_owned(),
+                ..task_json::NetworkAttachmentConfig::default()
+            }))
             .collect(),
         log_driver: spec
             .log
@@ -59,9 +63,6 @@ fn container(spec: &ContainerSpec) -> json::ContainerSpec {
         dir: spec.dir.clone(),
         user: spec.user.clone(),
         groups: spec.groups.clone(),
-        privileges: spec
-            .no_new_privileges
-            .then(|| json::Privileges { no_new_privileges: true, ..json::Privileges::default() }),
         init: spec.init,
         stop_signal: spec.stop_signal.clone(),
         tty: spec.tty,
@@ -101,7 +102,7 @@ fn container(spec: &ContainerSpec) -> json::ContainerSpec {
                 cgroup_permissions: device.permissions.clone(),
             })
             .collect(),
-        ..json::ContainerSpec::default()
+        ..container_options::to_json(spec)
     }
 }
 
@@ -170,7 +171,7 @@ pub(super) fn mount(mount: &Mount) -> json::Mount {
             let options = json::TmpfsOptions {
                 size_bytes: int(*size_bytes),
                 mode: *mode,
-                options: Vec::new(),
+                options: container_options::tmpfs_to_json(&mount.tmpfs_options),
             };
             out.tmpfs_options = Some(options).filter(|o| *o != json::TmpfsOptions::default());
         }

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::payload;
 use super::service_spec::{count, invalid, span};
+use super::{container_options, payload};
 use crate::api::errors::ApiError;
 use crate::base::time::Span;
 use crate::model::engine::container_spec as json;
@@ -21,6 +21,7 @@ const HEALTH_NANOS_MIN: i64 = 1_000_000;
 pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
     refuse_unknown(&spec)?;
     refuse_zero_bytes(&spec)?;
+    let options = container_options::parse(&spec)?;
     let oom_score_adj = i32::try_from(spec.oom_score_adj)
         .ok()
         .filter(|score| (-1000..=1000).contains(score))
@@ -61,6 +62,7 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
         devices: spec.devices.into_iter().map(device).collect::<Result<_, _>>()?,
         no_new_privileges: spec.privileges.is_some_and(|it| it.no_new_privileges),
         oom_score_adj,
+        options,
         health: spec.healthcheck.map(health).transpose()?,
         secrets: spec.secrets.into_iter().map(payload::parse_secret).collect::<Result<_, _>>()?,
         configs: spec.configs.into_iter().map(payload::parse_config).collect::<Result<_, _>>()?,
@@ -71,29 +73,8 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
 
 /// What would be lost in silence otherwise.
 fn refuse_unknown(spec: &json::ContainerSpec) -> Result<(), ApiError> {
-    if spec.open_stdin && !spec.tty {
-        return Err(ApiError::unimplemented("standard input that stays open without a terminal"));
-    }
     if !matches!(spec.isolation.as_str(), "" | "default") {
         return Err(invalid(format!("invalid isolation mode: {}", spec.isolation)));
-    }
-    let Some(privileges) = &spec.privileges else {
-        return Ok(());
-    };
-    if privileges.credential_spec.is_some() {
-        return Err(ApiError::unimplemented("credential specs"));
-    }
-    if privileges.se_linux_context.as_ref().is_some_and(|it| !it.disable) {
-        return Err(ApiError::unimplemented("SELinux labels"));
-    }
-    let plain = |profile: &Option<json::SecurityProfile>| {
-        profile.as_ref().is_none_or(|it| matches!(it.mode.as_str(), "" | "default"))
-    };
-    if !plain(&privileges.seccomp) {
-        return Err(ApiError::unimplemented("seccomp profiles other than the default"));
-    }
-    if !plain(&privileges.app_armor) {
-        return Err(ApiError::unimplemented("AppArmor modes other than the default"));
     }
     Ok(())
 }
@@ -123,8 +104,9 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
     let driver = volume.driver_config.unwrap_or_default();
     let tmpfs = mount.tmpfs_options.unwrap_or_default();
     let create_source = bind.create_mountpoint;
-    if !tmpfs.options.is_empty() {
-        return Err(ApiError::unimplemented("options of tmpfs mounts"));
+    let tmpfs_options = container_options::parse_tmpfs(&tmpfs.options);
+    if !tmpfs_options.is_empty() && mount.r#type != "tmpfs" {
+        return Err(invalid("TmpfsOptions.Options needs a mount of type \"tmpfs\""));
     }
     let kind = match mount.r#type.as_str() {
         "bind" => bind_kind(mount.source, mount.read_only, &bind)?,
@@ -162,7 +144,8 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
     if !driver_options.is_empty() && !matches!(kind, MountKind::Volume { .. }) {
         return Err(invalid("VolumeOptions.DriverConfig needs a mount of type \"volume\""));
     }
-    Ok(Mount { create_source, driver_options, ..Mount::new(mount.target, mount.read_only, kind) })
+    let (target, read_only) = (mount.target, mount.read_only);
+    Ok(Mount { target, read_only, kind, create_source, driver_options, tmpfs_options })
 }
 
 /// What `bind-recursive` says, by Docker's rules of what goes together.
@@ -302,7 +285,7 @@ mod tests {
         };
         for (asked, name) in [
             (json::Mount { r#type: "volume".to_owned(), ..create }, "CreateMountpoint"),
-            (json::Mount { tmpfs_options: Some(options), ..plain }, "options of tmpfs mounts"),
+            (json::Mount { tmpfs_options: Some(options), ..plain }, "TmpfsOptions.Options"),
         ] {
             let refused = mount(asked).unwrap_err().to_string();
             assert!(refused.contains(name), "{refused}");

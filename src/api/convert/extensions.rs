@@ -3,9 +3,17 @@
 //! An update replaces the whole spec, and Docker's clients send back only the fields they know. So
 //! an extension that is absent from the request keeps its value, and an empty one is removed.
 
-use crate::model::engine::extensions::{PortExtensions, ServiceExtensions};
+use crate::api::version::ApiVersion;
+use crate::model::engine::container_spec::ContainerSpec;
+use crate::model::engine::extensions::{ContainerExtensions, PortExtensions, ServiceExtensions};
 use crate::model::engine::service::{self as json, PortConfig};
 use crate::model::service::ServiceSpec;
+
+/// The API version that added seccomp, AppArmor and `NoNewPrivileges` to `Privileges`.
+const PRIVILEGES_SINCE: ApiVersion = ApiVersion(44);
+
+/// The API version that added `TmpfsOptions.Options`.
+const TMPFS_OPTIONS_SINCE: ApiVersion = ApiVersion(46);
 
 /// Ways to pair a requested port with a current one, best first. A port keeps its extensions as
 /// long as one of its two numbers stays, so renumbering it does not lift an address restriction.
@@ -17,19 +25,65 @@ const PAIRINGS: [fn(&PortConfig, &PortConfig) -> bool; 4] = [
 ];
 
 /// Copies the extensions that the client has not `sent` from `current` into `request`.
-pub fn preserve(request: &mut json::ServiceSpec, sent: &ServiceExtensions, current: &ServiceSpec) {
+pub fn preserve(
+    request: &mut json::ServiceSpec,
+    sent: &ServiceExtensions,
+    current: &ServiceSpec,
+    version: ApiVersion,
+) {
     let (new, old) = (&mut request.task_template, super::container::task_spec(&current.task));
     if sent.task_template.on_disconnect.is_none() {
         new.on_disconnect = old.on_disconnect;
     }
-    if sent.task_template.container_spec.devices.is_none()
-        && let (Some(new), Some(old)) = (&mut new.container_spec, old.container_spec)
-    {
-        new.devices = old.devices;
+    if let (Some(new), Some(old)) = (&mut new.container_spec, old.container_spec) {
+        preserve_newer_fields(new, &old, version);
+        preserve_container(new, &sent.task_template.container_spec, old);
     }
     if let Some(endpoint) = &mut request.endpoint_spec {
         let old = current.endpoint.ports.iter().map(super::service::port).collect();
         preserve_ports(&mut endpoint.ports, &sent.endpoint_spec.ports, old);
+    }
+}
+
+fn preserve_container(new: &mut ContainerSpec, sent: &ContainerExtensions, old: ContainerSpec) {
+    fn keep<T, S>(new: &mut T, sent: &Option<S>, old: T) {
+        if sent.is_none() {
+            *new = old;
+        }
+    }
+    keep(&mut new.devices, &sent.devices, old.devices);
+    keep(&mut new.privileged, &sent.privileged, old.privileged);
+    keep(&mut new.device_cgroup_rules, &sent.device_cgroup_rules, old.device_cgroup_rules);
+    keep(&mut new.shm_size, &sent.shm_size, old.shm_size);
+    keep(&mut new.pid_mode, &sent.pid_mode, old.pid_mode);
+    keep(&mut new.ipc_mode, &sent.ipc_mode, old.ipc_mode);
+    keep(&mut new.cpu_shares, &sent.cpu_shares, old.cpu_shares);
+    keep(
+        &mut new.privileges.get_or_insert_default().system_paths_unconfined,
+        &sent.privileges.system_paths_unconfined,
+        old.privileges.is_some_and(|it| it.system_paths_unconfined),
+    );
+}
+
+/// Keeps the fields that Docker added after the client's API version.
+fn preserve_newer_fields(new: &mut ContainerSpec, old: &ContainerSpec, version: ApiVersion) {
+    if let Some(old) = old.privileges.clone().filter(|_| version < PRIVILEGES_SINCE) {
+        let new = new.privileges.get_or_insert_default();
+        new.seccomp = new.seccomp.take().or(old.seccomp);
+        new.app_armor = new.app_armor.take().or(old.app_armor);
+        new.no_new_privileges |= old.no_new_privileges;
+    }
+    if version >= TMPFS_OPTIONS_SINCE {
+        return;
+    }
+    for mount in new.mounts.iter_mut().filter(|mount| mount.r#type == "tmpfs") {
+        let old = old.mounts.iter().find(|old| old.target == mount.target);
+        let options = &mut mount.tmpfs_options.get_or_insert_default().options;
+        if let Some(old) = old.and_then(|it| it.tmpfs_options.as_ref())
+            && options.is_empty()
+        {
+            options.clone_from(&old.options);
+        }
     }
 }
 

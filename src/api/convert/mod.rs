@@ -4,6 +4,7 @@
 //! legal, or refused with Docker's words.
 
 pub mod container;
+mod container_options;
 pub mod container_spec;
 pub mod extensions;
 pub mod image;

@@ -65,14 +65,15 @@ pub(super) fn count(value: i64, what: &str) -> Result<u64, ApiError> {
         .map_err(|_negative| invalid(format!("invalid {what} {value}: must not be negative")))
 }
 
-fn task(spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<TaskSpec, ApiError> {
+fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<TaskSpec, ApiError> {
     if !matches!(spec.runtime.as_str(), "" | "container") {
         return Err(ApiError::unimplemented(&format!("services of runtime {}", spec.runtime)));
     }
     let Some(container) = spec.container_spec else {
         return Err(invalid("TaskSpec: missing runtime"));
     };
-    let container = container_spec::parse(container)?;
+    let mut container = container_spec::parse(container)?;
+    container.options.network = super::container_options::take_local_network(&mut spec.networks)?;
     let resources = resources(spec.resources.unwrap_or_default())?;
     let on_disconnect = match spec.on_disconnect.as_str() {
         "" => OnDisconnect::usual(&container, &resources),

@@ -14,14 +14,14 @@ const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope"
 const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 
 /// Networks that no user made and that every Docker has under these names.
-const BUILTIN: [&str; 2] = ["host", "none"];
+const BUILTIN: [&str; 3] = ["bridge", "host", "none"];
 
 /// `GET /networks`.
 pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
     let filters = call.query.filters(&FILTERS)?;
     let dangling = filters.boolean("dangling")?;
     let view = view(engine)?;
-    let mut shown = vec![host(), local("none", "null")];
+    let mut shown = vec![local("bridge", "bridge"), host(), local("none", "null")];
     shown.extend(view.iter().flat_map(|view| &view.networks).map(|it| network(it)));
     shown.sort_by(|a, b| a.name.cmp(&b.name));
     shown.retain(|network| {
@@ -46,6 +46,7 @@ pub(super) fn inspect(
 ) -> Result<Reply, ApiError> {
     match typed {
         typed if is_host(typed) => return Ok(Reply::json(&host())),
+        "bridge" => return Ok(Reply::json(&local("bridge", "bridge"))),
         "none" => return Ok(Reply::json(&local("none", "null"))),
         _ => {}
     }

@@ -103,7 +103,8 @@ pub(super) fn update(api: &Api, typed: &str, call: &mut Call<'_>) -> Result<Repl
     } else {
         // skep's own CLI knows the extensions and removes one by omitting it.
         if !call.is_from_skep() {
-            convert::extensions::preserve(&mut asked, &decode_json(&body)?, &service.spec);
+            let sent = decode_json(&body)?;
+            convert::extensions::preserve(&mut asked, &sent, &service.spec, call.version);
         }
         let template = &mut asked.task_template;
         warnings = service_image::resolve(api, call, &view, Some(service), template)?;

@@ -5,7 +5,7 @@ use argh::{ArgsInfo, FromArgs};
 use crate::cli::parse::file_ref::{self, FileFlag};
 use crate::cli::parse::value::{self};
 use crate::cli::parse::words::{self, Words};
-use crate::cli::parse::{device, mount, network, port};
+use crate::cli::parse::{device, mount, network, port, tmpfs};
 use crate::model::engine::container_spec::{DeviceMapping, Mount, Ulimit};
 use crate::model::engine::service::PortConfig;
 use crate::model::engine::task::NetworkAttachmentConfig;
@@ -236,6 +236,30 @@ pub struct Create {
     /// add a host device to the containers
     #[argh(option, arg_name = "device", from_str_fn(device::parse))]
     pub device: Vec<DeviceMapping>,
+    /// add a rule to the cgroup allowed devices list
+    #[argh(option, arg_name = "list")]
+    pub device_cgroup_rule: Vec<String>,
+    /// security options
+    #[argh(option, arg_name = "list")]
+    pub security_opt: Vec<String>,
+    /// mount a tmpfs directory (PATH[:OPTIONS])
+    #[argh(option, arg_name = "tmpfs", from_str_fn(tmpfs::parse))]
+    pub tmpfs: Vec<Mount>,
+    /// give the containers all capabilities and devices of their node
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean))]
+    pub privileged: Option<bool>,
+    /// PID namespace to use ("host", "private")
+    #[argh(option, arg_name = "string")]
+    pub pid: Option<String>,
+    /// IPC namespace to use ("host", "private")
+    #[argh(option, arg_name = "string")]
+    pub ipc: Option<String>,
+    /// size of /dev/shm (default 64MiB)
+    #[argh(option, arg_name = "bytes", from_str_fn(value::bytes))]
+    pub shm_size: Option<i64>,
+    /// CPU shares (relative weight) (default 1024)
+    #[argh(option, arg_name = "int", from_str_fn(value::int))]
+    pub cpu_shares: Option<i64>,
     /// what a node does with the tasks while it hears no manager ("keep", "stop") (default "keep")
     #[argh(option, arg_name = "string")]
     pub on_disconnect: Option<String>,

@@ -5,7 +5,7 @@ use argh::{ArgsInfo, FromArgs};
 use crate::cli::parse::file_ref::{self, FileFlag};
 use crate::cli::parse::value::{self};
 use crate::cli::parse::words::{self, Words};
-use crate::cli::parse::{device, mount, network, port};
+use crate::cli::parse::{device, mount, network, port, tmpfs};
 use crate::model::engine::container_spec::{DeviceMapping, Mount, Ulimit};
 use crate::model::engine::service::PortConfig;
 use crate::model::engine::task::NetworkAttachmentConfig;
@@ -296,6 +296,39 @@ pub struct Update {
     /// remove a host device by its path in the container
     #[argh(option, arg_name = "list")]
     pub device_rm: Vec<String>,
+    /// add a rule to the cgroup allowed devices list
+    #[argh(option, arg_name = "list")]
+    pub device_cgroup_rule_add: Vec<String>,
+    /// remove a rule from the cgroup allowed devices list
+    #[argh(option, arg_name = "list")]
+    pub device_cgroup_rule_rm: Vec<String>,
+    /// add or update a security option
+    #[argh(option, arg_name = "list")]
+    pub security_opt_add: Vec<String>,
+    /// remove a security option by its name
+    #[argh(option, arg_name = "list")]
+    pub security_opt_rm: Vec<String>,
+    /// add or update a tmpfs mount (PATH[:OPTIONS])
+    #[argh(option, arg_name = "tmpfs", from_str_fn(tmpfs::parse))]
+    pub tmpfs_add: Vec<Mount>,
+    /// remove a tmpfs mount by its path
+    #[argh(option, arg_name = "list")]
+    pub tmpfs_rm: Vec<String>,
+    /// give the containers all capabilities and devices of their node
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean))]
+    pub privileged: Option<bool>,
+    /// PID namespace to use ("host", "private")
+    #[argh(option, arg_name = "string")]
+    pub pid: Option<String>,
+    /// IPC namespace to use ("host", "private")
+    #[argh(option, arg_name = "string")]
+    pub ipc: Option<String>,
+    /// size of /dev/shm (0 for the default)
+    #[argh(option, arg_name = "bytes", from_str_fn(value::bytes))]
+    pub shm_size: Option<i64>,
+    /// CPU shares (relative weight, 0 for the default)
+    #[argh(option, arg_name = "int", from_str_fn(value::int))]
+    pub cpu_shares: Option<i64>,
     /// what a node does with the tasks while it hears no manager ("keep", "stop")
     #[argh(option, arg_name = "string")]
     pub on_disconnect: Option<String>,

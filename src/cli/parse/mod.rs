@@ -9,6 +9,7 @@ pub mod file_ref;
 pub mod mount;
 pub mod network;
 pub mod port;
+pub mod tmpfs;
 pub mod value;
 pub mod words;
 
@@ -46,6 +47,7 @@ pub fn check(flag: &FlagInfo<'_>, text: &str) -> Result<(), String> {
         ("network", _) => network::parse(text).map(drop),
         ("ipNetSlice", _) => value::pools(text).map(drop),
         ("device", _) => device::parse(text).map(drop),
+        ("tmpfs", _) => tmpfs::parse(text).map(drop),
         _ => Ok(()),
     }
 }

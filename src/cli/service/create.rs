@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path};
 
-use super::{environment, health, image, lists, payloads, progress, update};
+use super::{environment, health, image, lists, options, payloads, progress, update};
 use crate::cli::CliError;
 use crate::cli::args::create::Create;
 use crate::cli::context::Context;
@@ -136,6 +136,7 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
     let (add, drop) = update::capabilities(&args.cap_add, &args.cap_drop);
     let mut healthcheck = None;
     health::apply(&mut healthcheck, &health::Flags::from(&args))?;
+    let options = options::create(&args)?;
     Ok(ContainerSpec {
         image: args.image,
         labels: labels(&args.container_label),
@@ -150,7 +151,7 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
         stop_signal: args.stop_signal.unwrap_or_default(),
         tty: args.tty.unwrap_or_default(),
         read_only: args.read_only.unwrap_or_default(),
-        mounts: args.mount.into_iter().map(from_here).collect(),
+        mounts: args.mount.into_iter().map(from_here).chain(args.tmpfs).collect(),
         stop_grace_period: args.stop_grace_period,
         healthcheck,
         hosts: args.host.iter().filter_map(|text| host(text)).collect(),
@@ -165,7 +166,7 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
         ulimits: args.ulimit,
         oom_score_adj: args.oom_score_adj.unwrap_or_default(),
         devices: args.device,
-        ..ContainerSpec::default()
+        ..options
     })
 }
 

@@ -9,6 +9,7 @@ pub mod lists;
 pub mod logs;
 pub mod ls;
 pub mod networks;
+pub mod options;
 pub mod payloads;
 pub mod pretty;
 pub mod progress;

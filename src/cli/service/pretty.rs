@@ -179,6 +179,7 @@ fn container(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
     if !spec.user.is_empty() {
         writeln!(out, " User: {}", spec.user)?;
     }
+    super::options::pretty(out, spec)?;
     if !spec.capability_add.is_empty() || !spec.capability_drop.is_empty() {
         writeln!(out, "Capabilities:")?;
         for (name, list) in [("Add", &spec.capability_add), ("Drop", &spec.capability_drop)] {
@@ -210,6 +211,10 @@ fn container(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
     for mount in &spec.mounts {
         writeln!(out, " Target:\t{}\n  Source:\t{}", mount.target, mount.source)?;
         writeln!(out, "  ReadOnly:\t{}\n  Type:\t\t{}", mount.read_only, mount.r#type)?;
+        if let Some(tmpfs) = mount.tmpfs_options.as_ref().filter(|it| !it.options.is_empty()) {
+            let options: Vec<_> = tmpfs.options.iter().map(|option| option.join("=")).collect();
+            writeln!(out, "  Options:\t{}", options.join(","))?;
+        }
     }
     out.write_str(&payloads::pretty(spec))
 }

@@ -1,7 +1,7 @@
 //! `service update`: reads the service, edits its spec by the flags, sends it back.
 
 use super::create::{self, endpoint_mode, refuse, spread};
-use super::{find, health, image, lists, networks, path, payloads, progress};
+use super::{find, health, image, lists, networks, options, path, payloads, progress};
 use crate::cli::CliError;
 use crate::cli::args::service::Rollback;
 use crate::cli::args::update::Update;
@@ -109,6 +109,7 @@ pub fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliError> {
     let spec_of_container = spec.task_template.container_spec.get_or_insert_default();
     health::apply(&mut spec_of_container.healthcheck, &health::Flags::from(args))?;
     container(spec_of_container, args);
+    options::update(spec_of_container, args)?;
     let endpoint = spec.endpoint_spec.get_or_insert_default();
     if args.endpoint_mode.is_some() {
         endpoint.mode = endpoint_mode(args.endpoint_mode.as_deref());

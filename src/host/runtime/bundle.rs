@@ -12,7 +12,7 @@ use super::inputs::{ContainerInputs, Netns};
 use super::mounts::BindMount;
 use super::seccomp;
 use super::user::User;
-use crate::model::service::Ulimit;
+use crate::model::service::{Confinement, DeviceRule, Ulimit};
 
 /// Paths of the kernel's that no container may read.
 const MASKED: [&str; 12] = [
@@ -33,6 +33,9 @@ const MASKED: [&str; 12] = [
 /// Paths of the kernel's that no container may write.
 const READONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+
+/// Docker's size of `/dev/shm`.
+const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// Length of one CPU period for limits.
 const CPU_PERIOD_US: u64 = 100_000;
@@ -136,13 +139,17 @@ pub(super) fn config(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
     let mut linux = json!({
         "cgroupsPath": parts.cgroup,
         "namespaces": namespaces(parts),
-        "resources": resources(parts),
+        "resources": resources(parts)?,
         "devices": parts.devices.iter().map(device).collect::<Vec<_>>(),
         "sysctl": sysctls(parts)?,
-        "maskedPaths": masked(parts),
-        "readonlyPaths": READONLY,
-        "seccomp": seccomp::profile(&parts.bounding, parts.machine.arch),
     });
+    if spec.options.is_confined(Confinement::SystemPaths) {
+        linux["maskedPaths"] = json!(masked(parts));
+        linux["readonlyPaths"] = json!(READONLY);
+    }
+    if spec.options.is_confined(Confinement::Seccomp) {
+        linux["seccomp"] = json!(seccomp::profile(&parts.bounding, parts.machine.arch));
+    }
     if let Some(propagation) = super::mounts::root_propagation(&parts.mounts) {
         linux["rootfsPropagation"] = json!(propagation);
     }
@@ -233,16 +240,26 @@ fn namespaces(parts: &Parts<'_>) -> Value {
         Netns::Host => None,
     };
     let mut all = Vec::from_iter(network);
-    let own = ["pid", "ipc", "uts", "mount"].into_iter();
-    let cgroup = parts.machine.cgroup_v2.then_some("cgroup");
-    all.extend(own.chain(cgroup).map(|kind| json!({"type": kind})));
+    let options = &parts.inputs.container.options;
+    let kinds = [
+        ("pid", !options.host_pid),
+        ("ipc", !options.host_ipc),
+        ("uts", true),
+        ("mount", true),
+        ("cgroup", parts.machine.cgroup_v2),
+    ];
+    all.extend(kinds.iter().filter(|(_, is_own)| *is_own).map(|(kind, _)| json!({"type": kind})));
     Value::Array(all)
 }
 
-fn resources(parts: &Parts<'_>) -> Value {
-    let limits = &parts.inputs.resources;
+/// The rules of the device cgroup. runc compiles them to eBPF for version 2.
+fn device_rules(parts: &Parts<'_>) -> Result<Vec<Value>, RuntimeError> {
+    let options = &parts.inputs.container.options;
+    if options.privileged {
+        return Ok(vec![json!({"allow": true, "access": "rwm"})]);
+    }
     let mut devices = vec![json!({"allow": false, "access": "rwm"})];
-    let mut allow = |kind: &str, major: Option<u64>, minor: Option<u64>, access: &str| {
+    let mut allow = |kind: char, major: Option<u64>, minor: Option<u64>, access: &str| {
         let mut rule = json!({"allow": true, "type": kind, "access": access});
         if let Some(major) = major {
             rule["major"] = json!(major);
@@ -254,12 +271,22 @@ fn resources(parts: &Parts<'_>) -> Value {
     };
     // null, zero, full, random, urandom, tty, console; runc adds terminals of its own.
     for (major, minor) in [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1)] {
-        allow("c", Some(major), Some(minor), "rwm");
+        allow('c', Some(major), Some(minor), "rwm");
     }
     for node in &parts.devices {
-        allow(&node.kind.to_string(), Some(node.major), Some(node.minor), &node.access);
+        allow(node.kind, Some(node.major), Some(node.minor), &node.access);
     }
-    let mut out = json!({"devices": devices});
+    for rule in &options.device_rules {
+        let rule = DeviceRule::parse(rule).map_err(RuntimeError::Spec)?;
+        // runc would take type `a` as access to everything, whatever the rest of the rule says.
+        rule.kinds.iter().for_each(|kind| allow(*kind, rule.major, rule.minor, rule.access));
+    }
+    Ok(devices)
+}
+
+fn resources(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
+    let limits = &parts.inputs.resources;
+    let mut out = json!({"devices": device_rules(parts)?});
     if limits.limit_memory_bytes > 0 && parts.machine.can_limit_memory {
         let limit = limits.limit_memory_bytes;
         out["memory"] = json!({"limit": limit});
@@ -272,10 +299,13 @@ fn resources(parts: &Parts<'_>) -> Value {
         let quota = u64::try_from(quota).unwrap_or(u64::MAX).max(1_000);
         out["cpu"] = json!({"period": CPU_PERIOD_US, "quota": quota});
     }
+    if let shares @ 1.. = parts.inputs.container.options.cpu_shares {
+        out["cpu"]["shares"] = json!(shares);
+    }
     if limits.limit_pids > 0 {
         out["pids"] = json!({"limit": limits.limit_pids});
     }
-    out
+    Ok(out)
 }
 
 fn device(node: &DeviceNode) -> Value {
@@ -317,6 +347,10 @@ fn masked(parts: &Parts<'_>) -> Vec<String> {
 /// Docker's own mounts, less those the user mounts something else at, then the user's with the
 /// outer ones first.
 fn mounts(parts: &Parts<'_>) -> Vec<Value> {
+    let options = &parts.inputs.container.options;
+    let access = if options.privileged { "rw" } else { "ro" };
+    let shm_bytes = if options.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { options.shm_bytes };
+    let shm_size = format!("size={shm_bytes}");
     let fixed: [(&str, &str, &[&str]); 7] = [
         ("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         ("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
@@ -325,10 +359,10 @@ fn mounts(parts: &Parts<'_>) -> Vec<Value> {
             "devpts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
         ),
-        ("/sys", "sysfs", &["nosuid", "noexec", "nodev", "ro"]),
-        ("/sys/fs/cgroup", "cgroup", &["ro", "nosuid", "noexec", "nodev"]),
+        ("/sys", "sysfs", &["nosuid", "noexec", "nodev", access]),
+        ("/sys/fs/cgroup", "cgroup", &[access, "nosuid", "noexec", "nodev"]),
         ("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        ("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"]),
+        ("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
     ];
     let hidden = |target: &str| {
         parts.mounts.iter().any(|mount| {
@@ -336,12 +370,12 @@ fn mounts(parts: &Parts<'_>) -> Vec<Value> {
         })
     };
     let mut all: Vec<Value> = Vec::new();
-    for (target, kind, options) in fixed {
-        if !hidden(target) {
-            all.push(
-                json!({"destination": target, "type": kind, "source": kind, "options": options}),
-            );
-        }
+    for (target, kind, flags) in fixed.into_iter().filter(|(target, ..)| !hidden(target)) {
+        all.push(if target == "/dev/shm" && options.host_ipc {
+            BindMount::bind(Path::new(target), target, false).to_oci()
+        } else {
+            json!({"destination": target, "type": kind, "source": kind, "options": flags})
+        });
     }
     let mut own: Vec<&BindMount> = parts.mounts.iter().collect();
     own.sort_by_key(|mount| mount.target.split('/').filter(|part| !part.is_empty()).count());

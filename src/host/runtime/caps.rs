@@ -1,6 +1,7 @@
 //! Capabilities: Docker's default set, and what `--cap-add` and `--cap-drop` make of it.
 
 use super::error::RuntimeError;
+use crate::model::service::ContainerSpec;
 
 /// Every capability by its number, without `CAP_`.
 const ALL: [&str; 41] = [
@@ -63,6 +64,15 @@ const DEFAULT: [&str; 14] = [
     "KILL",
     "AUDIT_WRITE",
 ];
+
+/// The bounding set of a container. As in Docker, `--privileged` overrides `--cap-drop`.
+pub(super) fn of(spec: &ContainerSpec, have: u64) -> Result<Vec<String>, RuntimeError> {
+    if spec.options.privileged {
+        bounding(&["ALL".to_owned()], &[], have)
+    } else {
+        bounding(&spec.cap_add, &spec.cap_drop, have)
+    }
+}
 
 /// The capabilities a container may have, as `CAP_X`. `have` is the daemon's own bounding set as
 /// a bit mask: what it lacks it cannot give.

@@ -115,6 +115,14 @@ impl Cgroups {
         self.of("memory").map(|root| self.folder(root, id).join(name))
     }
 
+    /// A cgroup directory that contains all processes of a container. runc cannot work without the
+    /// device hierarchy of version 1.
+    #[must_use]
+    pub fn processes_of(&self, id: &str) -> Option<PathBuf> {
+        let unified = (self.version == CgroupVersion::V2).then_some(Path::new(ROOT));
+        unified.or_else(|| self.of("devices")).map(|root| self.folder(root, id))
+    }
+
     /// Lets a container go on that somebody has frozen (`runc pause`, or by hand): a frozen process
     /// acts on no signal, and with cgroup version 1 not even on SIGKILL. What is not frozen is not
     /// touched.

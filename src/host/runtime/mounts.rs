@@ -3,14 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::libc;
 use serde_json::{Value, json};
 
-use super::bundle::DeviceNode;
 use super::error::{Doing, RuntimeError};
 use super::fs_timeout;
 use super::inputs::ContainerInputs;
@@ -18,13 +16,10 @@ use super::rootdir::RootDir;
 use super::volume::Volumes;
 use crate::base::id::TaskId;
 use crate::host::mount_table;
-use crate::model::service::{Device, Labels, Mount, MountKind, Propagation};
+use crate::model::service::{Labels, Mount, MountKind, Propagation};
 
 /// Where the tiny first process is mounted.
 pub(super) const INIT_PATH: &str = "/sbin/docker-init";
-
-/// Devices below a folder that was given as a device.
-const DEVICES_MAX: usize = 256;
 
 /// One mount of the bundle besides Docker's own.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,6 +179,8 @@ fn user_mount(
                 options.push(format!("size={size_bytes}"));
             }
             options.push(format!("mode={:o}", if *mode == 0 { 0o1777 } else { *mode & 0o7777 }));
+            // A later option overrides an earlier one.
+            options.extend(mount.tmpfs_options.iter().cloned());
             if mount.read_only {
                 options.push("ro".to_owned());
             }
@@ -277,75 +274,6 @@ fn bind_mount(
     BindMount { target, kind: "bind", source: PathBuf::from(source), options, propagation }
 }
 
-/// The device nodes behind `--device`; a folder stands for all devices in it.
-pub(super) fn devices(wanted: &[Device]) -> Result<Vec<DeviceNode>, RuntimeError> {
-    let mut nodes = Vec::new();
-    for device in wanted {
-        let access = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
-        if !access.bytes().all(|byte| matches!(byte, b'r' | b'w' | b'm')) {
-            return Err(RuntimeError::Spec(format!("invalid device mode: {access}")));
-        }
-        let inside = if device.path_in_container.is_empty() {
-            &device.path_on_host
-        } else {
-            &device.path_in_container
-        };
-        if !inside.starts_with('/') || inside.split('/').any(|part| part == "..") {
-            return Err(RuntimeError::Spec(format!("invalid device path in container: {inside}")));
-        }
-        let before = nodes.len();
-        find_devices(Path::new(&device.path_on_host), inside, access, &mut nodes)?;
-        if nodes.len() == before {
-            return Err(RuntimeError::Spec(format!(
-                "error gathering device information while adding custom device \"{}\": not a device node",
-                device.path_on_host
-            )));
-        }
-    }
-    Ok(nodes)
-}
-
-fn find_devices(
-    path: &Path,
-    inside: &str,
-    access: &str,
-    out: &mut Vec<DeviceNode>,
-) -> Result<(), RuntimeError> {
-    let meta = std::fs::metadata(path).map_err(|err| {
-        let why = match err.kind() {
-            std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
-            _ => err.to_string(),
-        };
-        RuntimeError::Spec(format!(
-            "error gathering device information while adding custom device {path:?}: {why}"
-        ))
-    })?;
-    let kind = meta.file_type();
-    if kind.is_dir() {
-        for entry in std::fs::read_dir(path).doing("list", path)? {
-            let entry = entry.doing("list", path)?;
-            let name = entry.file_name();
-            // Links are left out: what they lead to has a place of its own.
-            if entry.file_type().is_ok_and(|kind| !kind.is_symlink()) && out.len() < DEVICES_MAX {
-                let inside = format!("{inside}/{}", name.to_string_lossy());
-                find_devices(&entry.path(), &inside, access, out)?;
-            }
-        }
-    } else if kind.is_char_device() || kind.is_block_device() {
-        out.push(DeviceNode {
-            path: inside.to_owned(),
-            kind: if kind.is_char_device() { 'c' } else { 'b' },
-            major: nix::sys::stat::major(meta.rdev()),
-            minor: nix::sys::stat::minor(meta.rdev()),
-            mode: meta.mode() & 0o7777,
-            uid: meta.uid(),
-            gid: meta.gid(),
-            access: access.to_owned(),
-        });
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -380,20 +308,5 @@ mod tests {
             err.unwrap_err().to_string(),
             "invalid mount config for type \"bind\": bind source path does not exist: /nope/x"
         );
-    }
-
-    #[test]
-    fn devices_are_found() {
-        let device = |path: &str, permissions: &str| Device {
-            path_on_host: path.into(),
-            path_in_container: String::new(),
-            permissions: permissions.into(),
-        };
-        let nodes = devices(&[device("/dev/null", "rw")]).unwrap();
-        assert_eq!((nodes[0].kind, nodes[0].major, nodes[0].minor), ('c', 1, 3));
-        assert_eq!((nodes[0].path.as_str(), nodes[0].access.as_str()), ("/dev/null", "rw"));
-        for bad in [device("/dev/nope", ""), device("/etc/passwd", ""), device("/dev/null", "x")] {
-            assert!(devices(&[bad]).is_err());
-        }
     }
 }

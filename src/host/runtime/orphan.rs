@@ -14,6 +14,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, poll};
 
+use super::cgroup::Cgroups;
 use super::error::{Doing, RuntimeError};
 use super::runc::{self, Traces};
 use super::{Places, Runtime, RuntimeConfig, signals};
@@ -36,6 +37,7 @@ const CHECK_EVERY_MS: u16 = 20;
 pub(super) struct Orphan {
     task: TaskId,
     places: Places,
+    cgroup_parent: String,
     /// Its first process.
     pub(super) pid: u32,
 }
@@ -46,11 +48,21 @@ impl Orphan {
         let places = Places::new(config, task);
         let pid = fs::read_to_string(places.exec.join(PID_FILE)).ok()?.trim().parse().ok()?;
         let traces = runc::traces(&config.exec_root.join("runc"), &task.to_string());
-        Some(Self { task, places, pid }).filter(|it| traces == Traces::Started && it.is_running())
+        let orphan = Self { task, places, cgroup_parent: config.cgroup_parent.clone(), pid };
+        Some(orphan).filter(|it| traces == Traces::Started && it.is_running())
     }
 
     /// Blocks until the container has exited.
     pub(super) fn stop(&self) {
+        self.stop_first_process();
+        // In the node's PID namespace, the other processes outlive the first one.
+        let id = self.task.to_string();
+        if let Err(err) = Cgroups::detect(&self.cgroup_parent).and_then(|it| it.kill(&id)) {
+            log::warn!("task {id}: {}", err.full_text());
+        }
+    }
+
+    fn stop_first_process(&self) {
         // Another thread may be stopping it already, and the container must get one signal.
         let lock = File::open(&self.places.exec).ok();
         let _lock = lock.and_then(|dir| Flock::lock(dir, FlockArg::LockExclusive).ok());

@@ -116,8 +116,8 @@ impl Runtime {
             cgroup: &self.cgroups.path(&id),
             user: user_of(inputs.user(), &spec.groups, dir)?,
             workdir: &workdir,
-            bounding: caps::bounding(&spec.cap_add, &spec.cap_drop, self.capabilities)?,
-            devices: mounts::devices(&spec.devices)?,
+            bounding: caps::of(spec, self.capabilities)?,
+            devices: super::devices::find(spec)?,
             mounts: std::mem::take(mounts),
             init,
         })?;
@@ -164,6 +164,12 @@ impl Runtime {
             pair("stop-signal", signals::number(inputs.stop_signal())?.to_string().into());
             pair("lease-grace-us", grace.0.to_string().into());
         }
+        if let Some(cgroup) = self.cgroups.processes_of(id)
+            && inputs.container.options.host_pid
+        {
+            pair("kill-cgroup", cgroup.into());
+        }
+        pair("stdin", if inputs.container.open_stdin { "1" } else { "0" }.into());
         pair("tty", if inputs.container.tty { "1" } else { "0" }.into());
         Ok(args)
     }

@@ -22,6 +22,8 @@ use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, Role};
 use crate::model::object::Object;
 use crate::model::sample;
+use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
+use crate::model::service::{ContainerOptions, LocalNetwork};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::NodeVolume;
 use crate::model::wire::WireError;
@@ -128,6 +130,16 @@ fn level_2_task() -> Task {
 fn level_3_container_task() -> Task {
     let mut task = sample::task();
     task.spec.container.mounts[2].tmpfs_options = vec!["exec".to_owned(), "uid=1000".to_owned()];
+    task.spec.container.options = ContainerOptions {
+        privileged: true,
+        unconfined: [Seccomp, AppArmor, SeLinux, SystemPaths].into(),
+        device_rules: vec!["c 188:* rwm".to_owned()],
+        shm_bytes: 1 << 20,
+        host_pid: false,
+        host_ipc: true,
+        cpu_shares: 512,
+        network: Some(LocalNetwork::None),
+    };
     task
 }
 

@@ -155,6 +155,7 @@ pub fn devices_there(node: &Node, task: &TaskSpec) -> bool {
         path.split('/').filter(|part| !matches!(*part, "" | "."))
     }
     let listed = &node.description.devices;
-    let there = |wanted: &str| listed.iter().any(|it| parts(it).eq(parts(wanted)));
+    let listed = || listed.iter().map(String::as_str).chain(["/dev"]);
+    let there = |wanted: &str| listed().any(|it| parts(it).eq(parts(wanted)));
     task.container.devices.iter().all(|device| there(&device.path_on_host))
 }

@@ -204,7 +204,7 @@ fn a_node_without_the_device_is_refused() {
         (with_devices, |task| devices(task, &["/dev/ttyUSB0", "/dev/bus2/usb"]), missing),
         // Another stick on the same bus.
         (with_devices, |task| devices(task, &["/dev/bus/usb/001/005"]), missing),
-        (with_devices, |task| devices(task, &["/dev"]), missing),
+        (with_devices, |task| devices(task, &["/dev"]), None),
         // Asked before the constraints, after what is reserved.
         (
             |_| {},

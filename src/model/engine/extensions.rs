@@ -19,7 +19,21 @@ engine! {
 
     /// The extensions in a `ContainerSpec`.
     ContainerExtensions {
-        omit { devices: Option<Vec<Empty>> }
+        omit {
+            devices: Option<Vec<Empty>>,
+            privileged: Option<bool>,
+            device_cgroup_rules: Option<Vec<String>>,
+            shm_size: Option<i64>,
+            pid_mode: Option<String>,
+            ipc_mode: Option<String>,
+            cpu_shares: Option<i64>,
+            privileges: PrivilegesExtensions,
+        }
+    }
+
+    /// The extensions in `Privileges`.
+    PrivilegesExtensions {
+        omit { system_paths_unconfined: Option<bool> }
     }
 
     /// The extensions in an `EndpointSpec`.

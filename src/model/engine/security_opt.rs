@@ -31,6 +31,38 @@ impl Privileges {
         }
         Ok(())
     }
+
+    /// Restores the default of an option. Only its key matters, so `seccomp` is enough.
+    ///
+    /// # Errors
+    /// When the key is unknown.
+    pub fn remove_option(&mut self, option: &str) -> Result<(), String> {
+        match option.split(['=', ':']).next().unwrap_or_default() {
+            "no-new-privileges" => self.no_new_privileges = false,
+            "seccomp" => self.seccomp = None,
+            "apparmor" => self.app_armor = None,
+            "label" => self.se_linux_context = None,
+            "systempaths" => self.system_paths_unconfined = false,
+            key => return Err(format!("invalid security option {option:?}: {}", remedy(key))),
+        }
+        Ok(())
+    }
+
+    /// The options that differ from the defaults.
+    #[must_use]
+    pub fn options(&self) -> Vec<&'static str> {
+        let all = [
+            (self.no_new_privileges, "no-new-privileges"),
+            (self.seccomp.as_ref().is_some_and(|it| it.mode == "unconfined"), "seccomp=unconfined"),
+            (
+                self.app_armor.as_ref().is_some_and(|it| it.mode == "disabled"),
+                "apparmor=unconfined",
+            ),
+            (self.se_linux_context.as_ref().is_some_and(|it| it.disable), "label=disable"),
+            (self.system_paths_unconfined, "systempaths=unconfined"),
+        ];
+        all.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)).collect()
+    }
 }
 
 fn remedy(key: &str) -> &'static str {
@@ -69,6 +101,8 @@ mod tests {
             let mut privileges = Privileges::default();
             options.split(' ').for_each(|option| privileges.apply_option(option).unwrap());
             assert_eq!(serde_json::to_string(&privileges).unwrap(), json, "{options}");
+            privileges.options().iter().for_each(|it| privileges.remove_option(it).unwrap());
+            assert_eq!(privileges, Privileges::default(), "{options}");
         }
     }
 

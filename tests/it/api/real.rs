@@ -93,6 +93,7 @@ fn a_real_node_is_listed_and_inspected() {
     // The same drivers by both ways to ask.
     let networks = docker.ok(&["network", "ls", "--format", "{{.Name}} {{.Driver}} {{.Scope}}"]);
     let known = [
+        "bridge bridge local",
         "docker_gwbridge bridge local",
         "host host local",
         "ingress overlay swarm",

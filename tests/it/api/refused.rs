@@ -46,8 +46,8 @@ fn what_is_refused_is_refused_by_name() {
     for (body, what) in [
         (container(r#""Privileges":{"CredentialSpec":{"File":"a"}}"#), "credential specs"),
         (container(r#""Privileges":{"SELinuxContext":{"User":"a"}}"#), "SELinux labels"),
-        (container(r#""Privileges":{"Seccomp":{"Mode":"unconfined"}}"#), "seccomp profiles"),
-        (container(r#""Privileges":{"AppArmor":{"Mode":"disabled"}}"#), "AppArmor modes"),
+        (container(r#""Privileges":{"Seccomp":{"Mode":"custom"}}"#), "seccomp mode"),
+        (container(r#""Privileges":{"AppArmor":{"Mode":"custom"}}"#), "AppArmor mode"),
         (
             container(r#""Mounts":[{"Type":"image","Source":"a","Target":"/a"}]"#),
             "mounts of type image",

@@ -17,6 +17,7 @@ mod exec;
 mod lease;
 mod life;
 mod logs;
+mod options;
 mod probe;
 mod shim;
 mod stuck;

@@ -1,0 +1,208 @@
+//! Converts [`ContainerOptions`] and tmpfs options from and to the API's JSON.
+
+use super::service_spec::{count, invalid};
+use crate::api::errors::ApiError;
+use crate::model::engine::container_spec as json;
+use crate::model::engine::task::NetworkAttachmentConfig;
+use crate::model::service::{Confinement, ContainerOptions, ContainerSpec, LocalNetwork};
+
+/// Parses all options except the network.
+pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiError> {
+    let privileges = spec.privileges.clone().unwrap_or_default();
+    if privileges.credential_spec.is_some() {
+        return Err(ApiError::unimplemented("credential specs"));
+    }
+    if privileges.se_linux_context.as_ref().is_some_and(|it| !it.disable) {
+        return Err(ApiError::unimplemented("SELinux labels"));
+    }
+    let unconfined = [
+        (Confinement::Seccomp, is_off(privileges.seccomp, "seccomp", "unconfined")?),
+        (Confinement::AppArmor, is_off(privileges.app_armor, "AppArmor", "disabled")?),
+        (Confinement::SeLinux, privileges.se_linux_context.is_some()),
+        (Confinement::SystemPaths, privileges.system_paths_unconfined),
+    ];
+    Ok(ContainerOptions {
+        privileged: spec.privileged,
+        unconfined: unconfined.into_iter().filter_map(|(it, off)| off.then_some(it)).collect(),
+        device_rules: spec.device_cgroup_rules.clone(),
+        shm_bytes: count(spec.shm_size, "shm size")?,
+        host_pid: is_host(&spec.pid_mode, "PID")?,
+        host_ipc: is_host(&spec.ipc_mode, "IPC")?,
+        cpu_shares: count(spec.cpu_shares, "CPU shares")?,
+        network: None,
+    })
+}
+
+fn is_off(profile: Option<json::SecurityProfile>, name: &str, off: &str) -> Result<bool, ApiError> {
+    match profile.unwrap_or_default().mode.as_str() {
+        "" | "default" => Ok(false),
+        mode if mode == off => Ok(true),
+        mode => Err(ApiError::unimplemented(&format!(
+            "{name} mode {mode:?} (use \"default\" or \"{off}\")"
+        ))),
+    }
+}
+
+fn is_host(mode: &str, namespace: &str) -> Result<bool, ApiError> {
+    match mode {
+        "" | "private" => Ok(false),
+        "host" => Ok(true),
+        _ => Err(invalid(format!("invalid {namespace} mode {mode:?}: use host or private"))),
+    }
+}
+
+/// Removes `bridge` or `none` from a task's networks and returns it.
+pub(super) fn take_local_network(
+    networks: &mut Vec<NetworkAttachmentConfig>,
+) -> Result<Option<LocalNetwork>, ApiError> {
+    let Some(local) = networks.iter().find_map(|it| LocalNetwork::named(&it.target)) else {
+        return Ok(None);
+    };
+    let name = local.name();
+    match std::mem::take(networks).as_slice() {
+        [only] if only.aliases.is_empty() && only.driver_opts.is_empty() => Ok(Some(local)),
+        [_] => Err(invalid(format!(
+            "network {name} has no aliases or driver options: remove them or use an overlay network"
+        ))),
+        _ => Err(invalid(format!(
+            "network {name} cannot be combined with other networks: remove it or the others"
+        ))),
+    }
+}
+
+/// A JSON spec in which only the options and the privileges are set.
+pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
+    let options = &spec.options;
+    let off = |confinement| options.unconfined.contains(&confinement);
+    let mode = |mode: &str| json::SecurityProfile { mode: mode.to_owned(), profile: String::new() };
+    let privileges = json::Privileges {
+        credential_spec: None,
+        se_linux_context: off(Confinement::SeLinux)
+            .then(|| json::SeLinuxContext { disable: true, ..json::SeLinuxContext::default() }),
+        seccomp: off(Confinement::Seccomp).then(|| mode("unconfined")),
+        app_armor: off(Confinement::AppArmor).then(|| mode("disabled")),
+        no_new_privileges: spec.no_new_privileges,
+        system_paths_unconfined: off(Confinement::SystemPaths),
+    };
+    let namespace = |is_host| if is_host { "host" } else { "" }.to_owned();
+    json::ContainerSpec {
+        privileges: Some(privileges).filter(|it| *it != json::Privileges::default()),
+        privileged: options.privileged,
+        device_cgroup_rules: options.device_rules.clone(),
+        shm_size: super::int(options.shm_bytes),
+        pid_mode: namespace(options.host_pid),
+        ipc_mode: namespace(options.host_ipc),
+        cpu_shares: super::int(options.cpu_shares),
+        ..json::ContainerSpec::default()
+    }
+}
+
+/// Turns `["uid", "1000"]` into `uid=1000`.
+pub(super) fn parse_tmpfs(options: &[Vec<String>]) -> Vec<String> {
+    options.iter().map(|option| option.join("=")).collect()
+}
+
+/// The inverse of [`parse_tmpfs`].
+pub(super) fn tmpfs_to_json(options: &[String]) -> Vec<Vec<String>> {
+    options.iter().map(|option| option.split('=').map(str::to_owned).collect()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::api::convert::{container, extensions, service_spec};
+    use crate::api::version::ApiVersion;
+    use crate::model::service::ServiceSpec;
+
+    /// A service with these container fields, networks and published ports.
+    fn request(mut container: Value, networks: &[&str], ports: &[u16]) -> Value {
+        container["Image"] = json!("a");
+        let networks: Vec<_> = networks.iter().map(|name| json!({"Target": name})).collect();
+        let ports: Vec<_> = ports.iter().map(|port| json!({"TargetPort": port})).collect();
+        let task = json!({"ContainerSpec": container, "Networks": networks});
+        json!({"Name": "a", "TaskTemplate": task, "EndpointSpec": {"Ports": ports}})
+    }
+
+    fn parse(request: Value) -> Result<ServiceSpec, String> {
+        let parsed = service_spec::parse(serde_json::from_value(request).unwrap(), &[]);
+        parsed.map(Into::into).map_err(|error| error.to_string())
+    }
+
+    fn tmpfs(options: &Value) -> Value {
+        json!([{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"Options": options}}])
+    }
+
+    fn all_options() -> Value {
+        json!({
+            "Image": "a", "Isolation": "default", "OpenStdin": true, "Privileged": true,
+            "DeviceCgroupRules": ["c 188:* rmw"], "ShmSize": 4096, "PidMode": "host",
+            "IpcMode": "host", "CpuShares": 512,
+            "Mounts": tmpfs(&json!([["exec"], ["uid", "1000"]])),
+            "Privileges": {
+                "SELinuxContext": {"Disable": true}, "Seccomp": {"Mode": "unconfined"},
+                "AppArmor": {"Mode": "disabled"}, "NoNewPrivileges": true,
+                "SystemPathsUnconfined": true,
+            },
+        })
+    }
+
+    #[test]
+    fn options_are_read_back_as_written() {
+        for network in ["none", "bridge"] {
+            let spec = parse(request(all_options(), &[network], &[])).unwrap();
+            let shown = json!(container::task_spec(&spec.task));
+            assert_eq!(shown["ContainerSpec"], all_options());
+            assert_eq!(shown["Networks"], json!([{"Target": network}]));
+        }
+    }
+
+    #[test]
+    fn invalid_options_are_refused_with_a_remedy() {
+        let container = |fields| request(fields, &[], &[]);
+        let volume = json!([{"Target": "/t", "TmpfsOptions": {"Options": [["exec"]]}}]);
+        for (request, remedy) in [
+            (container(json!({"PidMode": "container:a"})), "use host or private"),
+            (container(json!({"IpcMode": "shareable"})), "use host or private"),
+            (container(json!({"ShmSize": -1})), "must not be negative"),
+            (container(json!({"CpuShares": 1})), "from 2 to 262144"),
+            (container(json!({"CpuShares": 262_145})), "from 2 to 262144"),
+            (container(json!({"DeviceCgroupRules": ["c 1"]})), "c 188:* rwm"),
+            (container(json!({"Mounts": tmpfs(&json!([["uid", "1", "2"]]))})), "numeric ID"),
+            (container(json!({"Mounts": volume})), "needs a mount of type \"tmpfs\""),
+            (container(json!({"IpcMode": "host", "Sysctls": {"kernel.sem": "1"}})), "on the node"),
+            (request(json!({}), &["none", "host"], &[]), "remove it or the others"),
+            (request(json!({}), &["host", "bridge"], &[]), "remove it or the others"),
+            (request(json!({}), &["none"], &[80]), "remove the ports"),
+        ] {
+            let error = parse(request).unwrap_err();
+            assert!(error.contains(remedy), "{remedy}: {error}");
+        }
+        parse(request(json!({}), &["bridge"], &[80])).unwrap();
+    }
+
+    #[test]
+    fn an_update_keeps_the_options_that_its_client_does_not_know() {
+        let current = parse(request(all_options(), &[], &[])).unwrap();
+        let update = |version, container| {
+            let body = request(container, &[], &[]);
+            let mut spec = serde_json::from_value(body.clone()).unwrap();
+            let sent = serde_json::from_value(body).unwrap();
+            extensions::preserve(&mut spec, &sent, &current, ApiVersion(version));
+            parse(json!(spec)).unwrap().task.container
+        };
+        let mut known = json!({"OpenStdin": true, "Mounts": [{"Type": "tmpfs", "Target": "/t"}]});
+        known["Privileges"] = json!({"SELinuxContext": {"Disable": true}});
+        assert_eq!(update(41, known.clone()), current.task.container);
+
+        let newer = update(46, known.clone());
+        assert!(newer.options.privileged && newer.options.unconfined.len() == 2);
+        assert!(!newer.no_new_privileges && newer.mounts[0].tmpfs_options.is_empty());
+
+        let removal = json!({
+            "Privileged": false, "DeviceCgroupRules": [], "ShmSize": 0, "PidMode": "",
+            "IpcMode": "", "CpuShares": 0, "Privileges": {"SystemPathsUnconfined": false},
+        });
+        assert_eq!(update(46, removal).options, Default::default());
+    }
+}
