@@ -16,7 +16,7 @@ fn unlock(node: &Node, key: &str) -> Said {
     Said::of(child.wait_with_output().expect("skep unlock"))
 }
 
-fn unlocks(node: &Node, key: &str) {
+pub(crate) fn unlocks(node: &Node, key: &str) {
     let said = unlock(node, key);
     assert_eq!((said.code, said.out.as_str()), (0, ""), "{said:?}\n{}", node.daemon_log());
     node.wait("it is a manager", || (node.skep(&["node", "ls"]).code == 0).then_some(()));

@@ -23,6 +23,7 @@ mod names;
 mod operator;
 mod quorum;
 mod recovery;
+mod secrets;
 mod shutdown;
 mod still;
 mod unread;

@@ -48,5 +48,5 @@ fn write_file(path: &Path, file: &TaskFile) -> io::Result<()> {
     let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     out.write_all(&file.data)?;
     fchown(&out, Some(file.uid), Some(file.gid))?;
-    out.set_permissions(Permissions::from_mode(file.mode & 0o777))
+    out.set_permissions(Permissions::from_mode(file.mode & 0o7777))
 }

@@ -42,7 +42,7 @@ fn told(node: &Node, name: &str, end: &str) -> String {
 }
 
 /// Looks at every frame that passes between the machines until it is ended.
-struct Wire {
+pub(super) struct Wire {
     over: Arc<AtomicBool>,
     reader: Option<JoinHandle<(usize, BTreeSet<&'static str>)>>,
 }
@@ -54,16 +54,18 @@ impl Drop for Wire {
 }
 
 impl Wire {
-    fn tap(cluster: &Cluster, words: &'static [&'static str]) -> Self {
+    pub(super) fn tap(cluster: &Cluster, words: &'static [&'static str]) -> Self {
         let netns = File::open(format!("/run/netns/{}", cluster.bridge)).expect("netns");
         let over = Arc::new(AtomicBool::new(false));
         let until = Arc::clone(&over);
+        let (opened, is_open) = std::sync::mpsc::sync_channel(1);
         let reader = thread::spawn(move || {
             setns(netns, CloneFlags::CLONE_NEWNET).expect("setns");
             let flags = SockFlag::SOCK_NONBLOCK;
             let wire = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll);
             let wire = wire.expect("a socket");
             setsockopt(&wire, sockopt::RcvBufForce, &(64 << 20)).expect("room");
+            opened.send(()).expect("the test waits");
             let (mut bytes, mut read, mut frame) = (0, BTreeSet::new(), vec![0; 65_536]);
             loop {
                 let ends = until.load(Ordering::Relaxed);
@@ -80,11 +82,12 @@ impl Wire {
                 pause();
             }
         });
+        is_open.recv().expect("the capture starts");
         Self { over, reader: Some(reader) }
     }
 
     /// How much has passed, and which of the words could be read.
-    fn end(mut self) -> (usize, BTreeSet<&'static str>) {
+    pub(super) fn end(mut self) -> (usize, BTreeSet<&'static str>) {
         self.over.store(true, Ordering::Relaxed);
         let reader = self.reader.take().expect("it is ended once");
         reader.join().expect("the wire's reader")
