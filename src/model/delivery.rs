@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::payload::FileRef;
+use super::payload::{FileRef, PayloadKind};
 use super::service::ContainerSpec;
 use crate::base::id::{ConfigId, SecretId};
 
@@ -66,13 +66,12 @@ pub struct Delivery {
 pub struct FileUse<'a> {
     /// What it refers to.
     pub key: Key,
-    /// `secret` or `config`.
-    pub kind: &'static str,
+    /// Secret or config.
+    pub kind: PayloadKind,
     /// The name of the secret or config.
     pub name: &'a str,
     /// The target as the spec has it.
     pub target: &'a str,
-    directory: &'static str,
     /// Owner.
     pub uid: u32,
     /// Group.
@@ -82,15 +81,18 @@ pub struct FileUse<'a> {
 }
 
 impl<'a> FileUse<'a> {
-    fn new<Id>(key: Key, kind: &'static str, directory: &'static str, it: &'a FileRef<Id>) -> Self {
+    fn new<Id>(key: Key, kind: PayloadKind, it: &'a FileRef<Id>) -> Self {
         let FileRef { name, file: target, uid, gid, mode, .. } = it;
-        Self { key, kind, name, target, directory, uid: *uid, gid: *gid, mode: *mode }
+        Self { key, kind, name, target, uid: *uid, gid: *gid, mode: *mode }
     }
 
     /// The file's absolute path in the container.
     #[must_use]
     pub fn path(&self) -> String {
-        let directory = if self.target.starts_with('/') { "" } else { self.directory };
+        let directory = match self.kind {
+            PayloadKind::Secret if !self.target.starts_with('/') => "/run/secrets",
+            PayloadKind::Secret | PayloadKind::Config => "",
+        };
         clean_path(&format!("{directory}/{}", self.target))
     }
 }
@@ -106,10 +108,9 @@ impl ContainerSpec {
     /// The secrets and configs that the container uses.
     pub fn files(&self) -> impl Iterator<Item = FileUse<'_>> {
         let secrets = self.secrets.iter();
-        let secrets =
-            secrets.map(|it| FileUse::new(Key::Secret(it.id), "secret", "/run/secrets", it));
+        let secrets = secrets.map(|it| FileUse::new(Key::Secret(it.id), PayloadKind::Secret, it));
         let configs = self.configs.iter();
-        secrets.chain(configs.map(|it| FileUse::new(Key::Config(it.id), "config", "", it)))
+        secrets.chain(configs.map(|it| FileUse::new(Key::Config(it.id), PayloadKind::Config, it)))
     }
 
     /// The feature level that its secrets and configs need. Older releases decode the references,

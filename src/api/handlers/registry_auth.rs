@@ -7,14 +7,12 @@ use crate::api::respond::Reply;
 use crate::base::base64;
 use crate::daemon::handle::{self, Command, CommandError, Failure, View};
 use crate::daemon::shown::ErrorKind;
+use crate::model::delivery::LEVEL as DELIVERY_LEVEL;
 use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
 use crate::model::engine::system::AuthResponse;
 use crate::model::image_ref::{Reference, registry_of};
 use crate::model::registry_auth::{self, KIND, RegistryAuth};
 use crate::model::resource::Resource;
-
-/// The feature level from which nodes receive credentials with their tasks.
-const DELIVERY_LEVEL: u32 = 3;
 
 /// The credentials in `X-Registry-Auth`. Docker's clients send an empty object if they have none.
 pub(super) fn from_header(call: &Call<'_>) -> Result<Option<RegistryAuth>, ApiError> {

@@ -129,7 +129,7 @@ fn credentials_and_autolock_are_pushed_when_they_change() {
 
 #[test]
 fn references_must_exist_and_fit_into_memory() {
-    let (id, name, data) = (ConfigId::new(1), "c".to_owned(), vec![b'x'; 1_000_000]);
+    let (id, name, data) = (ConfigId::new(1), "c1".to_owned(), vec![b'x'; 1_000_000]);
     let (meta, labels) = Default::default();
     let config = Config { id, meta, name, labels, data, templating: false };
     assert!(format!("{config:?}").len() < 100, "Debug omits the data");

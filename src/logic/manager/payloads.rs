@@ -97,9 +97,7 @@ impl Manager {
         if container.files_level() > self.log_level() {
             return Err(self.level_too_low(container.files_level()));
         }
-        self.lead.planned.check_files(container).map_err(|why| {
-            CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {why}"))
-        })
+        self.lead.planned.check_files(container).map_err(CommandError::Invalid)
     }
 
     /// Checks that nothing which the previous spec uses has been removed since.

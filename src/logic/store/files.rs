@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Store;
 use crate::model::delivery::{Key, TASK_FILES_BYTES_MAX};
+use crate::model::payload::PayloadKind;
 use crate::model::registry_auth;
 use crate::model::service::ContainerSpec;
 
@@ -20,14 +21,23 @@ impl Store {
         }
     }
 
-    /// Checks that the container's secrets and configs exist and are not too large together.
+    fn name_of(&self, key: &Key) -> Option<&str> {
+        match key {
+            Key::Secret(id) => self.secret(*id).map(|it| it.name.as_str()),
+            Key::Config(id) => self.config(*id).map(|it| it.name.as_str()),
+            Key::Registry(_) => None,
+        }
+    }
+
+    /// Checks that the container's secrets and configs exist with these IDs and names, and are not
+    /// too large together.
     ///
     /// # Errors
     /// With swarmkit's text for those that are missing.
     pub fn check_files(&self, container: &ContainerSpec) -> Result<(), String> {
-        for kind in ["secret", "config"] {
+        for kind in [PayloadKind::Secret, PayloadKind::Config] {
             let files = container.files().filter(|file| file.kind == kind);
-            let missing = files.filter(|file| self.content(&file.key).is_none());
+            let missing = files.filter(|file| self.name_of(&file.key) != Some(file.name));
             let names = Vec::from_iter(missing.map(|file| file.name).collect::<BTreeSet<_>>());
             if !names.is_empty() {
                 let plural = if names.len() > 1 { "s" } else { "" };

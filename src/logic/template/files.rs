@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::{Context, TemplateError, expand_with, shown, value};
 use crate::model::delivery::{Contents, FileUse, TASK_FILES_BYTES_MAX, TaskFile};
+use crate::model::payload::PayloadKind;
 use crate::model::service::ContainerSpec;
 
 /// The largest result of one template.
@@ -27,7 +28,7 @@ pub fn task_files(
         let content = held.get(&file.key).ok_or_else(|| format!("{kind} not found: {name}"))?;
         let data = if content.templating {
             let scope = Scope { container, context, held };
-            let expanded = scope.expand(&content.data, kind == "secret");
+            let expanded = scope.expand(&content.data, kind == PayloadKind::Secret);
             expanded
                 .map_err(|why| format!("failed to expand templated {kind} {name}: {why}"))?
                 .into()
@@ -83,8 +84,10 @@ impl<'a> Scope<'a> {
             }
             // As in Docker, an included file is not expanded again.
             ("secret" | "config", Some(target)) => {
+                let kind =
+                    if function == "secret" { PayloadKind::Secret } else { PayloadKind::Config };
                 let mut files = self.container.files();
-                let file = files.find(|file| file.kind == function && file.target == target);
+                let file = files.find(|file| file.kind == kind && file.target == target);
                 let content = file.and_then(|file| self.held.get(&file.key));
                 content.map(|it| Cow::Borrowed(&*it.data)).ok_or(TemplateError::Target)
             }
