@@ -31,7 +31,8 @@ def differences(path: str, expected: object, actual: object) -> Iterator[str]:
     """Describes each key whose value or type differs."""
     if isinstance(expected, dict) and isinstance(actual, dict):
         for key in sorted(expected.keys() | actual.keys()):
-            yield from differences(f"{path}.{key}", expected.get(key, ABSENT), actual.get(key, ABSENT))
+            left, right = expected.get(key, ABSENT), actual.get(key, ABSENT)
+            yield from differences(f"{path}.{key}", left, right)
     elif isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
         for index, (left, right) in enumerate(zip(expected, actual)):
             yield from differences(f"{path}[{index}]", left, right)
@@ -43,7 +44,8 @@ def problems(skep: str, project: Path) -> list[str]:
     """Lists what is wrong with skep's output for one project."""
     expected = json.loads((project / "expected.json").read_text(encoding="utf-8"))
     try:
-        found = list(differences("", expected, json.loads(config(skep, project, "--format", "json"))))
+        actual = json.loads(config(skep, project, "--format", "json"))
+        found = list(differences("", expected, actual))
         printed = config(skep, project)
         if config(skep, project, "-c", "-", stdin=printed) != printed:
             found.append("the YAML output loads to a different project")

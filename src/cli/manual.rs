@@ -28,6 +28,7 @@ pub static PAGES: &[Page] = &[
     page!("install"),
     page!("clusters"),
     page!("services"),
+    page!("compose"),
     page!("storage"),
     page!("networking"),
     page!("security"),

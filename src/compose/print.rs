@@ -1,5 +1,7 @@
 //! Prints a project as YAML or JSON that loads again to the same project.
 
+use std::collections::BTreeSet;
+
 use super::node::{Node, Value};
 use super::project::Project;
 
@@ -30,8 +32,7 @@ pub fn print(project: Project, format: Format, is_interpolated: bool) -> String 
     if format == Format::Json {
         return format!("{:#}\n", json(root));
     }
-    // Every remaining service is active, and must stay so when the output is loaded.
-    root.visit_mut(&["services", "*"], &mut |service| drop(service.remove("profiles")));
+    remove_profiles(&mut root);
     root.visit_mut(&["services", "*", "volumes", "*", "tmpfs", "mode"], &mut |mode| {
         if let Value::Int(bits) = mode.value {
             mode.value = Value::String(format!("0{bits:o}"));
@@ -45,6 +46,26 @@ pub fn print(project: Project, format: Format, is_interpolated: bool) -> String 
     }
     root.entries().for_each(|(key, node)| write_entry(&mut out, key, node, 0));
     out
+}
+
+/// Removes what would make the output depend on the active profiles when it is loaded: the
+/// `profiles` of the active services, and the optional dependencies on the others.
+pub(super) fn remove_profiles(root: &mut Node) {
+    let active: BTreeSet<String> =
+        root.entries_at("services").map(|(name, _)| name.into()).collect();
+    root.visit_mut(&["services", "*"], &mut |service| {
+        service.remove("profiles");
+        let Some(dependencies) = service.get_mut("depends_on").and_then(Node::map_mut) else {
+            return;
+        };
+        dependencies.retain(|name, dependency| {
+            let required = dependency.get("required");
+            active.contains(name) || required.is_none_or(|it| it.value != Value::Bool(false))
+        });
+        if dependencies.is_empty() {
+            service.remove("depends_on");
+        }
+    });
 }
 
 fn escape_dollars(node: &mut Node) {

@@ -1,7 +1,6 @@
 //! Combines a project's files into one tree: merges them in order and resolves `include`.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 
 use super::document::Document;
@@ -161,31 +160,30 @@ impl Assembler<'_, '_> {
         self.reader.required(&path, Some((location, "include")), self.session)
     }
 
-    /// Adds the definitions of `project`. Two included projects may share only equal definitions.
+    /// Merges the definitions of `project` into those of the projects included before it.
     fn import(&mut self, included: &mut Node, mut project: Node) {
-        for section in SECTIONS {
-            let Some(Node { value: Value::Map(definitions), location }) = project.remove(section)
+        let Some(sections) = project.map_mut() else { return };
+        sections.retain(|section, _| SECTIONS.contains(&section.as_str()));
+        for (section, definitions) in sections {
+            let (Some(known), Some(definitions)) = (included.get(section), definitions.map_mut())
             else {
                 continue;
             };
-            let Some(sections) = included.map_mut() else { return };
-            let empty = Node { value: Value::Map(BTreeMap::new()), location };
-            let Some(known) = sections.entry(section.to_owned()).or_insert(empty).map_mut() else {
-                continue;
-            };
-            for (name, definition) in definitions {
-                match known.entry(name) {
-                    Entry::Vacant(entry) => drop(entry.insert(definition)),
-                    Entry::Occupied(entry) if *entry.get() == definition => {}
-                    Entry::Occupied(entry) => {
-                        let Location { file, line } = &entry.get().location;
-                        let message =
-                            format!("differs from the definition at {file}:{line}; rename one");
-                        let key = format!("{section}.{}", entry.key());
-                        self.session.error(&definition.location, &key, message);
-                    }
+            // A file that is included twice adds its definitions once.
+            definitions.retain(|name, definition| {
+                let Some(earlier) = known.get(name) else { return true };
+                if earlier != definition {
+                    let Location { file, line } = &earlier.location;
+                    let message = format!("merged with another definition at {file}:{line}");
+                    self.session.warning(
+                        &definition.location,
+                        &format!("{section}.{name}"),
+                        message,
+                    );
                 }
-            }
+                earlier != definition
+            });
         }
+        merge(included, project, schema::ROOT);
     }
 }

@@ -151,7 +151,9 @@ fn check_dependencies(
             Some(service) => {
                 let profile = service.items_at("profiles").first().and_then(Node::as_str);
                 let profile = profile.unwrap_or("");
-                format!("service \"{target}\" is in an inactive profile; add --profile {profile}")
+                format!(
+                    "service \"{target}\" is in an inactive profile; add --profile {profile:.64}"
+                )
             }
             None => {
                 let remedy = session.suggestion(target, services.keys().copied());

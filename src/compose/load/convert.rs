@@ -11,6 +11,8 @@ use super::session::{KeyPath, Session, Size};
 use super::{command, limits, schema};
 use crate::compose::node::{Location, Node, Value};
 
+const SCALAR: &str = "a single value";
+
 pub(super) fn to_long_syntax(root: &mut Node, session: &mut Session) {
     Converter { session, path: KeyPath::default() }.convert(root, schema::ROOT);
 }
@@ -21,8 +23,11 @@ struct Converter<'a> {
 }
 
 impl Converter<'_> {
+    /// Reports an invalid value, unless its interpolation failed, which is then the cause.
     fn error(&mut self, location: &Location, message: impl Into<String>) {
-        self.session.error(location, self.path.as_str(), message);
+        if !self.session.has_error(location, self.path.as_str()) {
+            self.session.error(location, self.path.as_str(), message);
+        }
     }
 
     fn mismatch(&mut self, node: &Node, expected: &str) {
@@ -179,6 +184,8 @@ impl Converter<'_> {
                 );
                 self.error(&entry.location, message);
                 self.path.pop();
+                // Later steps would copy the name once for each of its references.
+                self.session.is_incomplete |= name.len() > limits::NAME_BYTES;
             }
         }
     }
@@ -286,8 +293,6 @@ impl Converter<'_> {
         }
     }
 }
-
-const SCALAR: &str = "a single value";
 
 /// Converts `HOST=ADDRESS` or `HOST:ADDRESS` to the first form.
 fn host(text: &str, _: &Node) -> Result<Value, String> {

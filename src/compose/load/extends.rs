@@ -11,7 +11,7 @@ use super::paths::directory_of;
 use super::reader::{Reader, Source};
 use super::session::{Session, Size};
 use super::{limits, schema};
-use crate::compose::node::{Node, Value};
+use crate::compose::node::{Location, Node, Value};
 
 /// The services of one file.
 #[derive(Debug, Default)]
@@ -38,6 +38,21 @@ impl Services {
         }
         services
     }
+
+    /// Removes from `base` the keys that the service `name` resets or overrides.
+    fn discard_from(&self, base: &mut Node, name: &str) {
+        for path in self.discarded.get(name).into_iter().flatten() {
+            discard(base, path);
+        }
+    }
+}
+
+/// Copies a service, unless that makes the project too large.
+fn copy(service: &Node, at: &Location, session: &mut Session) -> Option<Node> {
+    if session.is_stopped() {
+        return None;
+    }
+    session.charge(Size::of(service), at).map(|()| service.clone())
 }
 
 pub(super) struct Extends<'a, 'b> {
@@ -87,9 +102,7 @@ impl<'a, 'b> Extends<'a, 'b> {
             return None;
         };
         let services = self.files.get_mut(file)?;
-        for path in services.discarded.get(name).into_iter().flatten() {
-            discard(&mut base, path);
-        }
+        services.discard_from(&mut base, name);
         let service = services.definitions.get_mut(name)?;
         base.location = service.location.clone();
         let own = std::mem::replace(service, base);
@@ -122,19 +135,26 @@ impl<'a, 'b> Extends<'a, 'b> {
             return None;
         }
         self.resolve_service(&file, name, included);
-        let definitions = &self.files.get(&file)?.definitions;
+        // The file may refine a service that it includes.
         let imported = included.get("services").filter(|_| extends.get("file").is_none());
-        let Some(base) = definitions.get(name).or_else(|| imported?.get(name)) else {
-            let remedy = self.session.suggestion(name, definitions.keys().map(String::as_str));
+        let imported = imported.and_then(|services| services.get(name));
+        let services = self.files.get(&file)?;
+        let own = services.definitions.get(name);
+        if imported.or(own).is_none() {
+            let remedy =
+                self.session.suggestion(name, services.definitions.keys().map(String::as_str));
             let remedy = remedy.as_deref().unwrap_or("check \"service\" and \"file\"");
             self.session.error(at, key, format!("the file has no service \"{name}\"; {remedy}"));
             return None;
-        };
-        if self.session.is_stopped() {
-            return None;
         }
-        self.session.charge(Size::of(base), at)?;
-        Some(base.clone())
+        let mut base = imported.map_or(Some(Node::default()), |it| copy(it, at, self.session))?;
+        if let Some(own) = own {
+            if imported.is_some() {
+                services.discard_from(&mut base, name);
+            }
+            merge(&mut base, copy(own, at, self.session)?, schema::SERVICE);
+        }
+        Some(base)
     }
 
     /// Loads the services of the file at `path`, and returns their key in `files`.

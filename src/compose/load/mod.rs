@@ -31,6 +31,8 @@ mod scalar;
 mod schema;
 mod session;
 mod short;
+#[cfg(test)]
+mod tests;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};

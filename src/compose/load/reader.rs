@@ -76,13 +76,14 @@ impl<'a> Reader<'a> {
             return Ok(source.clone());
         }
         let name = self.name(&path);
-        let mut bytes = Vec::new();
         if self.cache.len() >= limits::FILES {
             let message = format!("the project exceeds the limit of {} files", limits::FILES);
             session.stop(&Location { file: name.as_str().into(), line: 0 }, "", message);
-        } else if !session.is_stopped() {
-            bytes = self.files.read(&path, limits::FILE_BYTES)?;
         }
+        if session.is_stopped() {
+            return Err(io::Error::other("a limit was exceeded"));
+        }
+        let bytes = self.files.read(&path, limits::FILE_BYTES)?;
         let source = Source::decode(path.clone(), &name, &bytes, session);
         self.cache.insert(path, source.clone());
         Ok(source)

@@ -71,13 +71,16 @@ impl Session {
         Self { skip_interpolation, ..Self::default() }
     }
 
-    /// Records an error, unless the same key already has one, which is then the likely cause.
     pub(super) fn error(&mut self, location: &Location, key: &str, message: impl Into<String>) {
-        let errors = &self.diagnostics.errors;
-        let is_repeated = || errors.iter().any(|old| old.location == *location && old.key == key);
-        if self.accepts_errors() && !is_repeated() {
+        if self.accepts_errors() {
             self.diagnostics.error(location, key, message);
         }
+    }
+
+    /// Whether an error is recorded for this key.
+    pub(super) fn has_error(&self, location: &Location, key: &str) -> bool {
+        self.accepts_errors()
+            && self.diagnostics.errors.iter().any(|old| old.key == key && old.location == *location)
     }
 
     pub(super) fn warning(&mut self, location: &Location, key: &str, message: impl Into<String>) {

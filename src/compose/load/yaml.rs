@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, ScanError};
+use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
 
 use super::limits;
 use super::reader::Source;
@@ -39,20 +39,27 @@ pub(super) enum MergeTag {
 
 /// Returns the documents of `source`, or `None` after reporting an error.
 pub(super) fn parse(source: &Source, session: &mut Session) -> Option<Vec<Yaml>> {
-    let events = Parser::new_from_str(&source.text);
+    session.charge(Size::text(source.text.len()), &source.line(0))?;
+    // The parser's default indentation rules are as lenient as Compose's: they accept a closing
+    // bracket in the column of its key, which YAML 1.2 forbids.
+    let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
+    let events = Parser::new_from_str_with_options(&source.text, options);
     let mut builder = Builder { events, source, session, anchors: BTreeMap::new() };
     let mut documents = Vec::new();
     loop {
         match builder.next()? {
-            (Event::StreamEnd, _) => return Some(documents),
-            (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd, _) => {}
+            (Event::StreamEnd { .. }, _) => return Some(documents),
+            (
+                Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. },
+                _,
+            ) => {}
             (event, line) => documents.push(builder.value(event, line, 0)?),
         }
     }
 }
 
 struct Builder<'a> {
-    events: Parser<'a, saphyr_parser::StrInput<'a>>,
+    events: Parser<'a, StrInput<'a>>,
     source: &'a Source,
     session: &'a mut Session,
     anchors: BTreeMap<usize, Yaml>,
@@ -74,23 +81,23 @@ impl<'a> Builder<'a> {
     /// Builds the value that starts with `event` inside `depth` mappings and lists.
     fn value(&mut self, event: Event<'a>, line: usize, depth: usize) -> Option<Yaml> {
         let (content, anchor, tag) = match event {
-            Event::Alias(anchor) => return self.alias(anchor, line, depth),
-            Event::Scalar(text, style, anchor, tag) => {
-                let is_string = tag.as_ref().is_some_and(|tag| tag.suffix == "str");
-                let is_plain = style == ScalarStyle::Plain && !is_string;
+            Event::Alias { anchor_id, .. } => return self.alias(anchor_id, line, depth),
+            Event::Scalar { value, style, anchor_id, tag, .. } => {
+                let is_string = tag.as_ref().is_some_and(|tag| tag.suffix() == "str");
+                let is_plain = style.is_plain() && !is_string;
                 let scalar = if is_plain { Content::Plain } else { Content::Quoted };
-                (scalar(text.into_owned()), anchor, tag)
+                (scalar(value.into_owned()), anchor_id, tag)
             }
             _ if depth >= limits::NESTING => return self.fail(line, too_deep()),
-            Event::SequenceStart(anchor, tag) => (self.list(depth + 1)?, anchor, tag),
-            Event::MappingStart(anchor, tag) => (self.map(depth + 1)?, anchor, tag),
+            Event::SequenceStart { anchor_id, tag, .. } => (self.list(depth + 1)?, anchor_id, tag),
+            Event::MappingStart { anchor_id, tag, .. } => (self.map(depth + 1)?, anchor_id, tag),
             _ => return self.fail(line, "invalid YAML: expected a value"),
         };
         let tag = match tag.as_deref() {
             None => None,
-            Some(tag) if tag.is_yaml_core_schema() && tag.suffix != "binary" => None,
-            Some(tag) if tag.suffix == "reset" => Some(MergeTag::Reset),
-            Some(tag) if tag.suffix == "override" => Some(MergeTag::Override),
+            Some(tag) if tag.is_yaml_core_schema() && tag.suffix() != "binary" => None,
+            Some(tag) if tag.suffix() == "reset" => Some(MergeTag::Reset),
+            Some(tag) if tag.suffix() == "override" => Some(MergeTag::Override),
             Some(_) => {
                 let message = "unsupported YAML tag; use !reset or !override, or quote a value that \
                                starts with \"!\"";
@@ -121,7 +128,7 @@ impl<'a> Builder<'a> {
         let mut items = Vec::new();
         loop {
             match self.next()? {
-                (Event::SequenceEnd, _) => return Some(Content::List(items)),
+                (Event::SequenceEnd { .. }, _) => return Some(Content::List(items)),
                 (event, line) => items.push(self.value(event, line, depth)?),
             }
         }
@@ -132,7 +139,7 @@ impl<'a> Builder<'a> {
         let mut merged = None;
         loop {
             let (key, line) = match self.next()? {
-                (Event::MappingEnd, _) => break,
+                (Event::MappingEnd { .. }, _) => break,
                 (event, line) => (self.value(event, line, depth)?, line),
             };
             let (event, value_line) = self.next()?;
@@ -203,14 +210,19 @@ fn too_deep() -> String {
 }
 
 fn syntax_error(error: &ScanError, text: &str) -> String {
-    if error.info().contains("recursion limit") {
+    if matches!(error.kind(), ErrorKind::RecursionLimitExceeded) {
         return too_deep();
     }
     let line = text.lines().nth(error.marker().line().saturating_sub(1)).unwrap_or("");
-    let mut indentation = line.chars().take_while(|c| c.is_whitespace());
-    let remedy = if indentation.any(|c| c != ' ') {
-        "indent with plain spaces, not tabs or non-breaking spaces"
-    } else if error.info().contains("unknown anchor") {
+    // The parser often notices a wrong character only on the next line.
+    let previous = error.marker().line().checked_sub(2).and_then(|index| text.lines().nth(index));
+    let remedy = if line.trim_start_matches(' ').starts_with('\t') {
+        "indent with spaces, not tabs"
+    } else if line.contains('\u{a0}') || previous.is_some_and(|line| line.contains('\u{a0}')) {
+        "replace the non-breaking spaces in this or the previous line by plain spaces"
+    } else if line.starts_with("```") {
+        "remove the Markdown fence"
+    } else if matches!(error.kind(), ErrorKind::UnknownAnchor) {
         "define the anchor first, or quote a value that starts with \"*\""
     } else {
         "check the indentation and the quotes"

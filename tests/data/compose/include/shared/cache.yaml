@@ -1,0 +1,2 @@
+services:
+  cache: {image: "cache:$SIZE", volumes: ["./cache:/cache"]}

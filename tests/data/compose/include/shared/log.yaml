@@ -1,0 +1,2 @@
+services:
+  log: {image: "log:$INNER", volumes: ["./logs:/logs"]}
