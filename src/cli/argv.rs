@@ -125,21 +125,22 @@ pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocatio
 
 /// `help service create`, or `help TOPIC` at the top level.
 fn help_of(place: Place, words: &[String]) -> Stop {
-    match words.iter().try_fold(place, |place, name| descend(place, name)) {
-        Ok(place) => Stop::Help(Box::new(place)),
-        Err(Stop::Unknown(top, word, _)) if top.path.is_empty() => {
-            match manual::PAGES.iter().find(|page| page.topic == word) {
-                Some(page) if words.len() == 1 => Stop::Topic(page),
-                Some(_) => Stop::Rule(format!("\"skep help {word}\" accepts no arguments.")),
-                None => {
-                    let topics = manual::PAGES.iter().map(|page| page.topic);
-                    let commands = top.info.commands.iter().map(|sub| sub.name);
-                    let near = nearest::nearest(&word, topics.chain(commands));
-                    Stop::UnknownTopic(word, near)
-                }
-            }
+    let word = words.first().filter(|_| place.path.is_empty());
+    let page = word.and_then(|word| manual::PAGES.iter().find(|page| page.topic == word));
+    match (words.iter().try_fold(place, |place, name| descend(place, name)), page) {
+        (Ok(place), _) => Stop::Help(Box::new(place)),
+        // A topic may have the name of a command that only Docker has, such as `compose`.
+        (Err(_), Some(page)) if words.len() == 1 => Stop::Topic(page),
+        (Err(Stop::Unknown(top, word, _)), Some(_)) if top.path.is_empty() => {
+            Stop::Rule(format!("\"skep help {word}\" accepts no arguments."))
         }
-        Err(stop) => stop,
+        (Err(Stop::Unknown(top, word, _)), None) if top.path.is_empty() => {
+            let topics = manual::PAGES.iter().map(|page| page.topic);
+            let commands = top.info.commands.iter().map(|sub| sub.name);
+            let near = nearest::nearest(&word, topics.chain(commands));
+            Stop::UnknownTopic(word, near)
+        }
+        (Err(stop), _) => stop,
     }
 }
 
