@@ -57,6 +57,10 @@ pub enum Route<'a> {
     ServiceRemove(&'a str),
     /// `/services/{id}/logs`
     ServiceLogs(&'a str),
+    /// `POST /skep/services/check`, which Docker does not have
+    ServiceCheck,
+    /// `GET /skep/logs`, which Docker does not have
+    MergedLogs,
     /// `GET /tasks`
     Tasks,
     /// `GET /skep/tasks`, which Docker does not have
@@ -189,6 +193,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("nodes", "") => Route::Nodes,
         ("services", "") => Route::Services,
         ("tasks", "") => Route::Tasks,
+        ("skep", "logs") => Route::MergedLogs,
         ("skep", "tasks") => Route::LocalTasks,
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,
@@ -222,6 +227,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("swarm", "finalize-upgrade") => Route::SwarmFinalizeUpgrade,
         ("swarm", "unlock") => Route::SwarmUnlock,
         ("skep", "shutdown") => Route::Shutdown,
+        ("skep", "services/check") => Route::ServiceCheck,
         ("services", "create") => Route::ServiceCreate,
         ("images", "create") => Route::ImagePull,
         ("images", "load") => Route::ImageLoad,

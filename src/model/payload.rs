@@ -14,6 +14,26 @@ pub const SECRET_BYTES_MAX: usize = 500 << 10;
 /// Bytes of a config (swarmkit `manager/controlapi/config.go`).
 pub const CONFIG_BYTES_MAX: usize = 1_000 << 10;
 
+/// The longest name of a secret or config (swarmkit `manager/controlapi/common.go`).
+pub const NAME_CHARS_MAX: usize = 64;
+
+/// Checks the name of a secret or config.
+///
+/// # Errors
+/// With swarmkit's text.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let end = |c: char| c.is_ascii_alphanumeric();
+    let has_valid_ends = name.starts_with(end) && name.ends_with(end);
+    if has_valid_ends && name.len() <= NAME_CHARS_MAX && name.chars().all(legal) {
+        return Ok(());
+    }
+    Err(format!(
+        "invalid name, only {NAME_CHARS_MAX} [a-zA-Z0-9-_.] characters allowed, and the start and \
+         end character must be [a-zA-Z0-9]"
+    ))
+}
+
 /// Selects secrets or configs where both are handled alike. `Display` gives the lowercase noun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadKind {

@@ -41,7 +41,9 @@ fn virtual_ip(vip: &Address, view: &View) -> json::VirtualIp {
     json::VirtualIp { network_id: vip.network.to_string(), addr: network::cidr(vip, view) }
 }
 
-fn spec(spec: &ServiceSpec) -> json::ServiceSpec {
+/// A spec as clients read it.
+#[must_use]
+pub fn spec(spec: &ServiceSpec) -> json::ServiceSpec {
     json::ServiceSpec {
         name: spec.name.to_string(),
         labels: spec.labels.clone(),

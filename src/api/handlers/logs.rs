@@ -59,9 +59,9 @@ struct Options {
 }
 
 /// Whose logs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 enum Whose {
-    Service(ServiceId),
+    Services(BTreeSet<ServiceId>),
     Task(TaskId),
 }
 
@@ -72,14 +72,23 @@ pub(super) fn of_service(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result
         None => match local::task_of_service(&api.engine.local_tasks()?, typed) {
             Some(task) => {
                 let options = options(&call.query, task.spec.container.tty)?;
-                return Ok(stream(api, call, Whose::Service(task.service), options));
+                return Ok(stream(api, call, Whose::Services([task.service].into()), options));
             }
             None => api.engine.view()?,
         },
     };
     let service = service::lookup(&view, typed)?;
     let options = options(&call.query, service.spec.task.container.tty)?;
-    Ok(stream(api, call, Whose::Service(service.id), options))
+    Ok(stream(api, call, Whose::Services([service.id].into()), options))
+}
+
+/// `GET /skep/logs?service=ID,ID`: the merged logs of several services, always in frames.
+pub(super) fn of_services(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let view = api.engine.view()?;
+    let names = call.query.text("service").split(',');
+    let ids = names.map(|name| service::lookup(&view, name).map(|service| service.id));
+    let whose = Whose::Services(ids.collect::<Result<_, _>>()?);
+    Ok(stream(api, call, whose, options(&call.query, false)?))
 }
 
 /// `GET /tasks/{id}/logs`.
@@ -278,9 +287,9 @@ impl Logs<'_> {
         let mut tasks: Vec<&Arc<Task>> = view
             .tasks
             .iter()
-            .filter(|task| match self.whose {
-                Whose::Service(id) => task.service == id,
-                Whose::Task(id) => task.id == id,
+            .filter(|task| match &self.whose {
+                Whose::Services(ids) => ids.contains(&task.service),
+                Whose::Task(id) => task.id == *id,
             })
             .filter(|task| !self.seen.contains_key(&task.id))
             // What has not been started may have no log yet, which would be its end.
@@ -307,12 +316,12 @@ impl Logs<'_> {
                 self.open(node, tasks, first);
             }
         }
-        Ok(match self.whose {
-            Whose::Service(_) if !quorum => true,
+        Ok(match &self.whose {
+            Whose::Services(_) if !quorum => true,
             Whose::Task(_) if !quorum => !self.told.is_empty(),
-            Whose::Service(id) => view.services.iter().any(|service| service.id == id),
+            Whose::Services(ids) => view.services.iter().any(|service| ids.contains(&service.id)),
             Whose::Task(id) => {
-                self.told.iter().next().is_some() && view.tasks.iter().any(|task| task.id == id)
+                self.told.iter().next().is_some() && view.tasks.iter().any(|task| task.id == *id)
             }
         })
     }
@@ -320,11 +329,11 @@ impl Logs<'_> {
     /// Sends one warning per loss of quorum, as a line of one of the service's local tasks.
     fn warn_without_quorum(&mut self, view: &View, quorum: bool) {
         self.warned &= !quorum;
-        let Whose::Service(id) = self.whose else { return };
+        let Whose::Services(ids) = &self.whose else { return };
         if quorum || self.warned {
             return;
         }
-        let Some(task) = view.tasks.iter().find(|task| task.service == id) else { return };
+        let Some(task) = view.tasks.iter().find(|task| ids.contains(&task.service)) else { return };
         let text = NO_QUORUM.to_owned();
         let line = TaskLine { task: task.id, is_stderr: true, time_ns: now_ns(), text };
         encode(&line, &details(task), &self.options, &mut self.gathered);

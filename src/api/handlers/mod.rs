@@ -12,6 +12,7 @@ mod node;
 mod payload;
 mod registry_auth;
 mod service;
+mod service_check;
 mod service_image;
 mod swarm;
 mod system;
@@ -57,6 +58,8 @@ pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiEr
         Route::ServiceCreate => service::create(api, call),
         Route::ServiceUpdate(id) => service::update(api, id, call),
         Route::ServiceRemove(id) => service::remove(engine, id),
+        Route::ServiceCheck => service_check::check(api, call),
+        Route::MergedLogs => logs::of_services(api, call),
         Route::Tasks => task::list(engine, call),
         Route::LocalTasks => local::list(engine),
         Route::Task(id) => task::inspect(engine, id),

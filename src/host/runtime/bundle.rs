@@ -214,7 +214,7 @@ fn process(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
     }))
 }
 
-fn rlimit(limit: &Ulimit) -> Result<Value, RuntimeError> {
+pub(super) fn rlimit(limit: &Ulimit) -> Result<Value, RuntimeError> {
     if !RLIMITS.contains(&limit.name.as_str()) {
         return Err(RuntimeError::Spec(format!("invalid ulimit type: {}", limit.name)));
     }

@@ -59,6 +59,7 @@ mod user;
 pub mod volume;
 mod watch;
 
+pub use self::prepare::check_task_spec;
 pub use error::RuntimeError;
 pub use inputs::{ContainerInputs, ImageView, Netns};
 pub use probe::Look;

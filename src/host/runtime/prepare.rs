@@ -329,6 +329,19 @@ struct LogOptions {
     files_max: u32,
 }
 
+/// Checks the settings that otherwise fail only when a node prepares a task.
+pub fn check_task_spec(task: &crate::model::service::TaskSpec) -> Result<(), RuntimeError> {
+    let container = &task.container;
+    caps::bounding(&container.cap_add, &container.cap_drop, u64::MAX)?;
+    for limit in &container.ulimits {
+        bundle::rlimit(limit)?;
+    }
+    if !container.stop_signal.is_empty() {
+        signals::number(&container.stop_signal)?;
+    }
+    log_options(task.log.as_ref()).map(drop)
+}
+
 fn log_options(driver: Option<&LogDriver>) -> Result<LogOptions, RuntimeError> {
     let mut options =
         LogOptions { keep: true, bytes_max: LOG_BYTES_DEFAULT, files_max: LOG_FILES_DEFAULT };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::io::{Command, CommandError, Output, Reply, View};
 use super::nodes::NewNode;
+use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
 use super::{EARLY_MAX, Leads, Manager, references};
 use crate::base::id::{NodeId, RequestId, ServiceId};
@@ -11,8 +12,6 @@ use crate::base::time::Now;
 use crate::logic::allocator;
 use crate::logic::orchestrator::{history_limit, jobs};
 use crate::logic::scheduler::TASKS_PER_NODE_MAX;
-use crate::logic::scheduler::constraint::Constraint;
-use crate::logic::template;
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::registry_auth;
@@ -251,14 +250,7 @@ impl Manager {
 
     /// What can only be checked with the rest of the cluster.
     fn check_spec(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
-        for text in &spec.task.placement.constraints {
-            Constraint::parse(text).and_then(|it| it.check()).map_err(|error| {
-                CommandError::Invalid(format!("rpc error: code = Unknown desc = {error}"))
-            })?;
-        }
-        template::expand_container(&spec.task.container, None).map_err(|text| {
-            CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
-        })?;
+        check_expressions(spec)?;
         self.check_files(&spec.task.container)?;
         let planned = &self.lead.planned;
         references::check(planned, &spec.task.container)?;
@@ -381,25 +373,4 @@ fn replicas(mode: &Mode) -> u64 {
 
 fn no_service(id: ServiceId) -> CommandError {
     CommandError::NotFound(format!("service {id} not found"))
-}
-
-/// What an update may not change.
-fn check_change(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CommandError> {
-    let refuse = |text: &str| {
-        Err(CommandError::Unimplemented(format!("rpc error: code = Unimplemented desc = {text}")))
-    };
-    if old.name != new.name {
-        return refuse("renaming services is not supported");
-    }
-    let same_mode = match (old.mode, new.mode) {
-        (Mode::Replicated { .. }, Mode::Replicated { .. })
-        | (Mode::Global, Mode::Global)
-        | (Mode::ReplicatedJob { .. }, Mode::ReplicatedJob { .. })
-        | (Mode::GlobalJob, Mode::GlobalJob) => true,
-        (
-            Mode::Replicated { .. } | Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob,
-            _,
-        ) => false,
-    };
-    if same_mode { Ok(()) } else { refuse("service mode change is not allowed") }
 }

@@ -46,6 +46,7 @@ mod payloads;
 mod recover;
 mod references;
 mod report;
+mod spec_rules;
 mod tend;
 #[cfg(test)]
 mod tests;
@@ -66,6 +67,7 @@ pub use self::level::{RAISE_AFTER, TooOld};
 use self::mesh::Mesh;
 pub use self::recover::RecoverError;
 use self::report::Reports;
+pub use self::spec_rules::preview;
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};

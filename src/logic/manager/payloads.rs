@@ -8,12 +8,9 @@ use crate::base::id::{ConfigId, RequestId, ResourceId, SecretId};
 use crate::base::time::Now;
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::payload::{Config, PayloadKind, Secret};
+use crate::model::payload::{Config, PayloadKind, Secret, check_name};
 use crate::model::resource::{PAYLOAD_BYTES_MAX, Resource};
 use crate::model::service::{ContainerSpec, Labels};
-
-/// Longest name (swarmkit `manager/controlapi/common.go`).
-const NAME_CHARS_MAX: usize = 64;
 
 impl Manager {
     pub(super) fn create_secret(&mut self, now: Now, request: RequestId, new: Payload) -> Asked {
@@ -164,17 +161,7 @@ fn in_sequence(is: u64, asked: u64) -> Result<(), CommandError> {
 }
 
 fn check(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
-    let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let end = |c: char| c.is_ascii_alphanumeric();
-    let has_valid_ends = new.name.starts_with(end) && new.name.ends_with(end);
-    if !has_valid_ends || new.name.len() > NAME_CHARS_MAX || !new.name.chars().all(legal) {
-        return Err(CommandError::Invalid(format!(
-            "rpc error: code = InvalidArgument desc = invalid name, only {NAME_CHARS_MAX} \
-             [a-zA-Z0-9-_.] characters allowed, and the start and end character must be \
-             [a-zA-Z0-9]"
-        )));
-    }
-    kind.check_size(new.data.len()).map_err(|text| {
+    check_name(&new.name).and_then(|()| kind.check_size(new.data.len())).map_err(|text| {
         CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
     })
 }

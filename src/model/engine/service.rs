@@ -127,6 +127,17 @@ engine! {
         omit { last_execution: String }
     }
 
+    /// The response to `POST /skep/services/check`, which validates a spec and writes nothing.
+    ServiceCheck {
+        always {
+            /// The spec as the service would have it, with all defaults.
+            spec: ServiceSpec,
+            /// The IDs of the nodes that satisfy its constraints.
+            nodes: Vec<String>,
+            warnings: Vec<String>,
+        }
+    }
+
     /// The answer to an update.
     ServiceUpdateResponse {
         omit { warnings: Vec<String> }
