@@ -5,3 +5,5 @@ pub mod load;
 pub mod node;
 pub mod print;
 pub mod project;
+pub mod stack;
+pub mod translate;

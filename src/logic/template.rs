@@ -110,6 +110,10 @@ fn value(action: &str, context: Option<&Context<'_>>) -> Result<String, Template
     if action.is_empty() {
         return Err(TemplateError::Empty);
     }
+    // Go's way to write the delimiter as text.
+    if action == r#""{{""# {
+        return Ok("{{".to_owned());
+    }
     if let Some(rest) = action.strip_prefix("index ") {
         let (map, key) = rest.trim().split_once(' ').unwrap_or((rest, ""));
         let key = key.trim();

@@ -153,10 +153,7 @@ impl Converter<'_> {
                 Some(_) if entry.value == Value::Null => {}
                 Some(field) => self.convert(entry, field.kind),
                 None if key == "x-skep" && !is_top_level => {
-                    self.error(
-                        &entry.location,
-                        "x-skep belongs at the top level, in a service or in a volume",
-                    );
+                    self.error(&entry.location, "x-skep belongs in a service, a port or a volume");
                 }
                 None if key.starts_with("x-") => {}
                 None => {

@@ -327,6 +327,7 @@ const PORT: Kind = Fields(&[
     key("protocol", Scalar(ports::protocol)).or(IfAbsent::Text("tcp")),
     key("published", Scalar(ports::published)),
     key("target", Scalar(ports::target)).required(),
+    key("x-skep", Any).keep_empty(),
 ]);
 
 const PROVIDER: Kind = Fields(&[key("options", Any), key("type", Text).required()]);

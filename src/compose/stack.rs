@@ -1,0 +1,117 @@
+//! A translated project: the objects that a deploy creates, in the Engine API's terms.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use super::diagnostic::Diagnostics;
+use super::node::Location;
+use crate::model::engine::Labels;
+use crate::model::engine::network::NetworkCreate;
+use crate::model::engine::service::ServiceSpec;
+
+/// Docker's label for the stack that an object belongs to.
+pub const LABEL_NAMESPACE: &str = "com.docker.stack.namespace";
+
+/// Docker's label for a service's image as the file names it.
+pub const LABEL_IMAGE: &str = "com.docker.stack.image";
+
+/// A stack. It contains only the networks, volumes, secrets and configs that a service uses.
+#[derive(Debug, Default)]
+pub struct Stack {
+    pub name: String,
+    /// Sorted by name. Specs refer to networks, secrets and configs by name, not by ID.
+    pub services: Vec<Service>,
+    pub networks: Vec<Network>,
+    pub secrets: Vec<Payload>,
+    pub configs: Vec<Payload>,
+    /// The names of the volumes that must already exist.
+    pub external_volumes: Vec<(String, Origin)>,
+}
+
+/// The key of a file that defines an object.
+#[derive(Clone, Debug, Default)]
+pub struct Origin {
+    pub location: Location,
+    pub key: String,
+}
+
+impl Origin {
+    /// Records an error at this key.
+    pub fn error(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+        diagnostics.error(&self.location, &self.key, message);
+    }
+
+    /// Records a warning at this key.
+    pub fn warning(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+        diagnostics.warning(&self.location, &self.key, message);
+    }
+}
+
+/// A service, and what a deploy needs to know beyond its spec.
+#[derive(Clone, Debug, Default)]
+pub struct Service {
+    pub origin: Origin,
+    pub spec: ServiceSpec,
+    pub depends_on: Vec<Dependency>,
+    /// The effect of `pull_policy`.
+    pub resolve_image: Option<ResolveImage>,
+    /// Relative paths that the service mounts, resolved. Only the deploying node has them.
+    pub local_paths: Vec<PathBuf>,
+    /// The file declares that all nodes have the sources of the service's bind mounts.
+    pub shared_binds: bool,
+}
+
+/// An entry of `depends_on`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dependency {
+    /// The full name of the service.
+    pub service: String,
+    pub condition: Condition,
+    /// If false, the dependent is deployed even if the dependency fails.
+    pub required: bool,
+    /// The dependent restarts when a deploy replaces the dependency's tasks.
+    pub restart: bool,
+}
+
+/// What a dependent waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    Started,
+    Healthy,
+    Completed,
+}
+
+/// When a deploy asks the registry for an image's digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResolveImage {
+    Always,
+    /// Only if the file names another image than in the previous deploy.
+    Changed,
+    Never,
+}
+
+/// A network.
+#[derive(Clone, Debug, Default)]
+pub struct Network {
+    pub origin: Origin,
+    /// The network must already exist, and only the name in `request` is set.
+    pub external: bool,
+    pub request: NetworkCreate,
+}
+
+/// A secret or config.
+#[derive(Clone, Default)]
+pub struct Payload {
+    pub origin: Origin,
+    pub name: String,
+    pub labels: Labels,
+    /// `None` if the object is external.
+    pub data: Option<Vec<u8>>,
+    pub templating: bool,
+}
+
+impl fmt::Debug for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Payload").field("name", &self.name).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,199 @@
+//! The container settings of a service, apart from mounts, secrets and configs.
+
+use std::net::IpAddr;
+
+use super::Scope;
+use super::field::Field;
+use crate::model::engine::container_spec::{
+    ContainerSpec, DeviceMapping, DnsConfig, HealthConfig, Privileges, Ulimit,
+};
+use crate::model::service::HOST_GATEWAY;
+
+/// How the placeholders of Docker Swarm's templates start.
+const PLACEHOLDERS: [&str; 4] = [".Service.", ".Node.", ".Task.", "index .Service."];
+
+pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec {
+    // The loader has applied profiles, and all ports of a task are reachable on its networks.
+    for key in ["profiles", "expose"] {
+        service.get(key).inspect(Field::skip);
+    }
+    // Other values are refused. These are what every task has.
+    service.choice("runtime", &["runc"]);
+    service.choice("isolation", &["default"]);
+    service.choice("userns_mode", &["host"]);
+    service.choice("cgroup", &["private"]);
+    let (command, args) = command(service);
+    let environment = service.text_map("environment").into_iter();
+    let ipc = service.choice("ipc", &["host", "private", "shareable"]).filter(|it| *it == "host");
+    let ulimits = service.get("ulimits").map(|it| it.entries()).unwrap_or_default();
+    ContainerSpec {
+        image: image(service),
+        labels: scope.labels(Some(service)),
+        command,
+        args,
+        hostname: hostname(service),
+        env: environment.map(|(name, value)| format!("{name}={}", escape(&value))).collect(),
+        dir: service.text("working_dir").unwrap_or_default(),
+        user: service.text("user").unwrap_or_default(),
+        groups: service.texts("group_add"),
+        privileges: privileges(service),
+        init: service.boolean("init"),
+        stop_signal: service.text("stop_signal").unwrap_or_default(),
+        tty: service.flag("tty"),
+        open_stdin: service.flag("stdin_open"),
+        read_only: service.flag("read_only"),
+        stop_grace_period: service.duration("stop_grace_period"),
+        healthcheck: service.get("healthcheck").map(|check| healthcheck(&check)),
+        hosts: service.list("extra_hosts").iter().filter_map(|it| it.parse(host)).collect(),
+        dns_config: Some(dns(service)),
+        sysctls: service.text_map("sysctls"),
+        capability_add: capabilities(service, "cap_add"),
+        capability_drop: capabilities(service, "cap_drop"),
+        ulimits: ulimits.iter().filter_map(|(name, limit)| ulimit(name, limit)).collect(),
+        oom_score_adj: service.number("oom_score_adj").unwrap_or_default(),
+        devices: service.list("devices").iter().map(device).collect(),
+        privileged: service.flag("privileged"),
+        device_cgroup_rules: service.texts("device_cgroup_rules"),
+        shm_size: service.bytes("shm_size").unwrap_or_default(),
+        pid_mode: service.choice("pid", &["host"]).unwrap_or_default().to_owned(),
+        ipc_mode: ipc.unwrap_or_default().to_owned(),
+        cpu_shares: service.number("cpu_shares").unwrap_or_default(),
+        ..ContainerSpec::default()
+    }
+}
+
+fn image(service: &Field<'_>) -> String {
+    if let Some(image) = service.text("image").filter(|image| !image.is_empty()) {
+        return image;
+    }
+    match service.get("build") {
+        Some(build) => build.refuse(
+            "skep does not build images: build it, push it to a registry or load it with \
+             'skep image load', and name it with `image`",
+        ),
+        None => service.error("the service has no image: name one with `image`"),
+    }
+    String::new()
+}
+
+/// The spec's `Command` and `Args`.
+fn command(service: &Field<'_>) -> (Vec<String>, Vec<String>) {
+    let (entrypoint, command) = (service.texts("entrypoint"), service.texts("command"));
+    match service.get("entrypoint").filter(|_| entrypoint.iter().all(String::is_empty)) {
+        None => (entrypoint, command),
+        // A spec cannot clear the image's entrypoint, but the command can replace it.
+        Some(cleared) => {
+            if command.is_empty() {
+                cleared.error("an empty entrypoint needs a `command`");
+            }
+            (command, Vec::new())
+        }
+    }
+}
+
+fn hostname(service: &Field<'_>) -> String {
+    let of_node = service.choice("uts", &["host"]).map(|_| "{{.Node.Hostname}}".to_owned());
+    let hostname = service.text("hostname").or(of_node).unwrap_or_default();
+    let Some(field) = service.get("domainname") else { return hostname };
+    let domain = field.as_text().unwrap_or_default();
+    if hostname.is_empty() {
+        field.ignore("it needs a `hostname`");
+    } else if !domain.is_empty() {
+        field.warning(format!("the host name becomes {hostname}.{domain}"));
+        return format!("{hostname}.{domain}");
+    }
+    hostname
+}
+
+/// Quotes each `{{` that does not start a placeholder of Docker Swarm. Applications such as
+/// Watchtower take their own templates from the environment.
+fn escape(value: &str) -> String {
+    let mut parts = value.split("{{");
+    let mut escaped = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let action = part.trim_start_matches(['-', ' ']);
+        let is_placeholder = PLACEHOLDERS.iter().any(|start| action.starts_with(start));
+        escaped.push_str(if is_placeholder { "{{" } else { r#"{{"{{"}}"# });
+        escaped.push_str(part);
+    }
+    escaped
+}
+
+fn privileges(service: &Field<'_>) -> Option<Privileges> {
+    let mut privileges = Privileges::default();
+    for option in service.list("security_opt") {
+        if let Err(error) = privileges.apply_option(&option.as_text().unwrap_or_default()) {
+            option.error(error);
+        }
+    }
+    Some(privileges).filter(|it| *it != Privileges::default())
+}
+
+fn healthcheck(check: &Field<'_>) -> HealthConfig {
+    let config = HealthConfig {
+        test: check.texts("test"),
+        interval: check.duration("interval").unwrap_or_default(),
+        timeout: check.duration("timeout").unwrap_or_default(),
+        start_period: check.duration("start_period").unwrap_or_default(),
+        start_interval: check.duration("start_interval").unwrap_or_default(),
+        retries: check.number("retries").unwrap_or_default(),
+    };
+    if check.flag("disable") {
+        return HealthConfig { test: vec!["NONE".to_owned()], ..HealthConfig::default() };
+    }
+    config
+}
+
+/// Converts `NAME=ADDRESS` to a line of `/etc/hosts`.
+fn host(entry: &str) -> Result<String, String> {
+    let (name, address) = entry.split_once(['=', ':']).unwrap_or((entry, ""));
+    let address = address.trim_matches(['[', ']']);
+    if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
+        return Err(format!("{address:?} is neither an IP address nor {HOST_GATEWAY}"));
+    }
+    Ok(format!("{address} {name}"))
+}
+
+fn dns(service: &Field<'_>) -> DnsConfig {
+    let address = |text: &str| match text.parse::<IpAddr>() {
+        Ok(address) => Ok(address.to_string()),
+        Err(_) => Err(format!("{text:?} is not an IP address")),
+    };
+    DnsConfig {
+        nameservers: service.list("dns").iter().filter_map(|it| it.parse(address)).collect(),
+        search: service.texts("dns_search"),
+        options: service.texts("dns_opt"),
+    }
+}
+
+/// Sorted, in the form `CAP_NET_ADMIN` or `ALL`.
+fn capabilities(service: &Field<'_>, key: &str) -> Vec<String> {
+    let canonical = |name: String| match name.trim().to_uppercase() {
+        name if name == "ALL" || name.starts_with("CAP_") => name,
+        name => format!("CAP_{name}"),
+    };
+    let mut names: Vec<String> = service.texts(key).into_iter().map(canonical).collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+fn ulimit(name: &str, limit: &Field<'_>) -> Option<Ulimit> {
+    let (soft, hard) = match (limit.number("soft"), limit.number("hard")) {
+        (Some(soft), Some(hard)) => (soft, hard),
+        _ => limit.as_number().map(|both| (both, both))?,
+    };
+    Some(Ulimit { name: name.to_owned(), soft, hard })
+}
+
+fn device(device: &Field<'_>) -> DeviceMapping {
+    let path_on_host = device.text("source").unwrap_or_default();
+    if !path_on_host.starts_with('/') {
+        device.error(format!("{path_on_host:?} is not a path: name a device file below /dev"));
+    }
+    DeviceMapping {
+        path_on_host,
+        path_in_container: device.text("target").unwrap_or_default(),
+        cgroup_permissions: device.text("permissions").unwrap_or_default(),
+    }
+}

@@ -1,0 +1,116 @@
+//! Translates a loaded project into the objects of a stack.
+//!
+//! **Invariant:** no key is dropped silently. [`Field`] records which keys the translation has
+//! read, and [`unsupported`] reports all others.
+
+mod container;
+mod deploy;
+mod field;
+mod mounts;
+mod networks;
+mod payloads;
+mod service;
+mod unsupported;
+
+#[cfg(test)]
+mod tests;
+
+use std::path::{Component, Path, PathBuf};
+
+use self::field::{Field, Reader};
+use super::diagnostic::Diagnostics;
+use super::project::{Files, Project};
+use super::stack::{LABEL_NAMESPACE, Stack};
+use crate::model::engine::Labels;
+use crate::model::payload::PayloadKind;
+
+/// What the translation of every object needs.
+struct Scope<'a> {
+    /// The stack's name.
+    stack: &'a str,
+    project: &'a Project,
+    root: Field<'a>,
+}
+
+impl<'a> Scope<'a> {
+    /// The name in the cluster of the service that the file calls `key`.
+    fn service_name(&self, key: &str) -> String {
+        format!("{}_{key}", self.stack)
+    }
+
+    fn services(&self) -> Vec<(&'a str, Field<'a>)> {
+        self.root.get("services").map(|services| services.entries()).unwrap_or_default()
+    }
+
+    /// The top-level definition of a network, volume, secret or config, and its name in the cluster.
+    fn definition(&self, section: &str, key: &str) -> Option<(Field<'a>, String)> {
+        let definition = self.root.get(section)?.get(key)?;
+        let name = definition.text("name").unwrap_or_else(|| format!("{}_{key}", self.stack));
+        Some((definition, name))
+    }
+
+    /// The `labels` of an object, and the label of the stack.
+    fn labels(&self, object: Option<&Field<'_>>) -> Labels {
+        let mut labels = object.map(|object| object.text_map("labels")).unwrap_or_default();
+        labels.insert(LABEL_NAMESPACE.to_owned(), self.stack.to_owned());
+        labels
+    }
+
+    /// The absolute form of a path in the file, without `.` and `..`.
+    fn resolve(&self, field: &Field<'_>, path: &str) -> PathBuf {
+        let in_home = path.strip_prefix("~/").or_else(|| (path == "~").then_some(""));
+        let joined = match (in_home, self.project.environment.get("HOME")) {
+            (Some(rest), Some(home)) => self.project.directory.join(home).join(rest),
+            (Some(_), None) => {
+                field.error("the path starts with ~, but HOME is not set: write the full path");
+                PathBuf::from("/")
+            }
+            (None, _) => self.project.directory.join(path),
+        };
+        clean(&joined)
+    }
+}
+
+fn clean(path: &Path) -> PathBuf {
+    let mut cleaned = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::CurDir => {}
+            Component::ParentDir => drop(cleaned.pop()),
+            other => cleaned.push(other),
+        }
+    }
+    cleaned
+}
+
+/// Translates `project`. The stack is only usable if the diagnostics contain no error.
+#[must_use]
+pub fn translate(project: &Project, files: &dyn Files) -> (Stack, Diagnostics) {
+    let reader = Reader::default();
+    let root = reader.root(&project.root);
+    let name = root.text("name").unwrap_or_default();
+    let scope = Scope { stack: &name, project, root: root.clone() };
+    let services = service::translate_all(&scope);
+    if services.is_empty() {
+        root.error(
+            "the file has no service to deploy: add one, or select a profile with --profile",
+        );
+    }
+    let keys =
+        |section| project.root.get(section).into_iter().flat_map(|it| it.entries()).map(|it| it.0);
+    let payloads = |kind: PayloadKind| {
+        keys(payloads::section(kind))
+            .filter_map(|key| payloads::define(&scope, kind, key, files))
+            .collect()
+    };
+    let stack = Stack {
+        name: name.clone(),
+        services,
+        networks: keys("networks").filter_map(|key| networks::define(&scope, key)).collect(),
+        secrets: payloads(PayloadKind::Secret),
+        configs: payloads(PayloadKind::Config),
+        external_volumes: keys("volumes").filter_map(|key| mounts::external(&scope, key)).collect(),
+    };
+    unsupported::report(&root);
+    (stack, reader.finish())
+}

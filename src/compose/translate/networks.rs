@@ -1,0 +1,205 @@
+//! Networks, a service's names on them, and its published ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Scope;
+use super::field::Field;
+use crate::compose::stack::Network;
+use crate::model::engine::network::{Ipam, IpamConfig, NetworkCreate};
+use crate::model::engine::service::PortConfig;
+use crate::model::engine::task::NetworkAttachmentConfig;
+use crate::model::name::Name;
+use crate::model::network::Subnet;
+
+/// The networks that every node has.
+const NETWORK_MODES: [&str; 3] = ["host", "bridge", "none"];
+
+/// For each service, the aliases that other services' `links` give it.
+pub(super) struct Links(BTreeMap<String, BTreeSet<String>>);
+
+impl Links {
+    pub(super) fn collect(scope: &Scope<'_>) -> Self {
+        let mut aliases: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (_, service) in scope.services() {
+            for link in service.list("links") {
+                let text = link.as_text().unwrap_or_default();
+                let (key, alias) = text.split_once(':').unwrap_or((&text, &text));
+                let own = service.node.get("networks");
+                let target = scope.root.node.get("services").and_then(|all| all.get(key));
+                let mut theirs = target.and_then(|it| it.get("networks")).into_iter();
+                let is_shared = |name| own.is_some_and(|it| it.entries().any(|(it, _)| it == name));
+                if !theirs.any(|networks| networks.entries().any(|(name, _)| is_shared(name))) {
+                    link.error(format!(
+                        "the service shares no network with {key}: attach both to one, and remove \
+                         their network_mode"
+                    ));
+                }
+                aliases.entry(key.to_owned()).or_default().insert(alias.to_owned());
+            }
+            for link in service.list("external_links") {
+                match link.as_text().unwrap_or_default().split_once(':') {
+                    Some((name, alias)) if name != alias => link.error(format!(
+                        "skep cannot rename a service outside the stack: give {name} the network \
+                         alias {alias}, and remove the link"
+                    )),
+                    _ => link.ignore("services on a shared network reach each other without links"),
+                }
+            }
+        }
+        Self(aliases)
+    }
+}
+
+pub(super) fn attachments(
+    scope: &Scope<'_>,
+    service: &Field<'_>,
+    key: &str,
+    links: &Links,
+) -> Vec<NetworkAttachmentConfig> {
+    let mut names = BTreeSet::from([key.to_owned()]);
+    names.extend(service.text("container_name"));
+    names.extend(service.text("hostname").filter(|name| Name::new(name).is_ok()));
+    names.extend(links.0.get(key).into_iter().flatten().cloned());
+    if let Some(mode) = service.get("network_mode") {
+        let target = mode.parse(network_mode).unwrap_or_default();
+        return vec![NetworkAttachmentConfig { target, ..Default::default() }];
+    }
+    let mut attachments = Vec::new();
+    for (network, settings) in service.get("networks").map(|it| it.entries()).unwrap_or_default() {
+        let Some((_, target)) = scope.definition("networks", network) else { continue };
+        let mut aliases = names.clone();
+        aliases.extend(settings.texts("aliases"));
+        if NETWORK_MODES.contains(&target.as_str()) {
+            aliases.clear();
+        }
+        let aliases = aliases.into_iter().collect();
+        attachments.push(NetworkAttachmentConfig { target, aliases, ..Default::default() });
+    }
+    attachments
+}
+
+fn network_mode(mode: &str) -> Result<String, String> {
+    match mode {
+        _ if NETWORK_MODES.contains(&mode) => Ok(mode.to_owned()),
+        "default" => Ok("bridge".to_owned()),
+        _ if mode.starts_with("service:") || mode.starts_with("container:") => Err(format!(
+            "{mode:?} is not supported, because tasks cannot share a network namespace: put both \
+             services on one network and connect by name, or run both programs in one image"
+        )),
+        _ => Err(format!("use host, bridge or none, or list {mode:?} under `networks`")),
+    }
+}
+
+pub(super) fn ports(service: &Field<'_>, networks: &[NetworkAttachmentConfig]) -> Vec<PortConfig> {
+    let unpublished = networks.iter().find(|it| matches!(it.target.as_str(), "host" | "none"));
+    if let Some(network) = unpublished
+        && let Some(ports) = service.get("ports")
+    {
+        ports.ignore(&format!("the network {:?} has no published ports", network.target));
+        return Vec::new();
+    }
+    let mut ports = Vec::new();
+    for field in service.list("ports") {
+        let extension = |key| field.get("x-skep").and_then(|it| it.text(key)).unwrap_or_default();
+        let mode = field.choice("mode", &["ingress", "host"]).unwrap_or("ingress");
+        ports.push(PortConfig {
+            name: field.text("name").unwrap_or_default(),
+            protocol: field.choice("protocol", &["tcp", "udp"]).unwrap_or("tcp").to_owned(),
+            target_port: field.number::<u16>("target").unwrap_or_default().into(),
+            published_port: field.get("published").and_then(|it| published(&it)).unwrap_or(0),
+            publish_mode: mode.to_owned(),
+            host_ip: field.text("host_ip").unwrap_or_default(),
+            interface: extension("interface"),
+            source: extension("source"),
+            proxy_protocol: extension("proxy_protocol"),
+        });
+    }
+    // `0.0.0.0:80:80` and `[::]:80:80` are one listener here.
+    let mut wildcards = BTreeSet::new();
+    ports.retain(|port| {
+        let key = (port.published_port, port.target_port, port.protocol.clone());
+        !matches!(port.host_ip.as_str(), "0.0.0.0" | "::") || wildcards.insert(key)
+    });
+    ports
+}
+
+fn published(field: &Field<'_>) -> Option<u32> {
+    field.parse(|text| {
+        let first = text.split('-').next().filter(|first| !first.is_empty()).unwrap_or("0");
+        if text.contains('-') {
+            field.warning(format!("skep publishes the first port of the range, {first}"));
+        }
+        first.parse::<u16>().map(u32::from).or(Err(format!("{text:?} is not a port number")))
+    })
+}
+
+/// The network that the file calls `key`, or `None` for one that every node has.
+pub(super) fn define(scope: &Scope<'_>, key: &str) -> Option<Network> {
+    let (field, name) = scope.definition("networks", key)?;
+    let external = field.flag("external");
+    if external || NETWORK_MODES.contains(&name.as_str()) {
+        // These describe the existing network.
+        field.skip();
+        let request = NetworkCreate { name, ..NetworkCreate::default() };
+        let network = Network { origin: field.origin(), external, request };
+        return Some(network).filter(|it| !NETWORK_MODES.contains(&it.request.name.as_str()));
+    }
+    if let Err(error) = Name::new(&name) {
+        field.error(format!("invalid network name {name:?}: {error}"));
+    }
+    if let Some(driver) = field.get("driver")
+        && let Some(other) = driver.as_text().filter(|it| it != "bridge" && it != "overlay")
+    {
+        field.skip();
+        driver.error(format!(
+            "the driver {other:?} is not supported: remove it and publish ports, or give the \
+             service network_mode: host"
+        ));
+        return None;
+    }
+    for (key, unsupported) in [("enable_ipv6", true), ("enable_ipv4", false)] {
+        if let Some(setting) = field.get(key).filter(|_| field.boolean(key) == Some(unsupported)) {
+            setting.error("networks use IPv4 only: remove the key; published ports accept IPv6");
+        }
+    }
+    let mut request = NetworkCreate {
+        name,
+        driver: "overlay".to_owned(),
+        ipam: field.get("ipam").and_then(|ipam| address_pool(&ipam)),
+        internal: field.flag("internal"),
+        attachable: field.flag("attachable"),
+        labels: scope.labels(Some(&field)),
+        ..NetworkCreate::default()
+    };
+    for (key, option) in field.get("driver_opts").map(|it| it.entries()).unwrap_or_default() {
+        if key == "encrypted" {
+            request.options.insert(key.to_owned(), option.as_text().unwrap_or_default());
+        } else {
+            option.ignore("skep's networks have no driver options");
+        }
+    }
+    Some(Network { origin: field.origin(), external, request })
+}
+
+fn address_pool(ipam: &Field<'_>) -> Option<Ipam> {
+    ipam.choice("driver", &["default"]);
+    let pools = ipam.list("config");
+    let (pool, others) = pools.split_first()?;
+    for other in others {
+        other.refuse("a network has one IPv4 subnet: remove this entry");
+    }
+    let block = |key| pool.get(key)?.parse(str::parse::<Subnet>);
+    let (subnet, range) = (block("subnet"), block("ip_range"));
+    let gateway = pool.get("gateway").and_then(|it| it.parse(str::parse::<std::net::Ipv4Addr>));
+    let mut inner = gateway.into_iter().chain(range.map(|range| range.base));
+    if inner.any(|address| !subnet.is_some_and(|subnet| subnet.contains(address))) {
+        pool.error("gateway and ip_range must be inside `subnet`");
+    }
+    let config = IpamConfig {
+        subnet: subnet?.to_string(),
+        ip_range: range.map(|it| it.to_string()).unwrap_or_default(),
+        gateway: gateway.map(|it| it.to_string()).unwrap_or_default(),
+        ..IpamConfig::default()
+    };
+    Some(Ipam { config: vec![config], ..Ipam::default() })
+}

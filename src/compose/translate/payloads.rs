@@ -1,0 +1,113 @@
+//! Secrets and configs: their content, and a service's references to them.
+
+use super::Scope;
+use super::field::Field;
+use crate::compose::project::Files;
+use crate::compose::stack::Payload;
+use crate::model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
+use crate::model::payload::{PayloadKind, check_name};
+
+/// The key that lists objects of this kind, in a service and at the top level.
+pub(super) const fn section(kind: PayloadKind) -> &'static str {
+    match kind {
+        PayloadKind::Secret => "secrets",
+        PayloadKind::Config => "configs",
+    }
+}
+
+pub(super) fn secrets(scope: &Scope<'_>, of: &Field<'_>) -> Vec<SecretReference> {
+    let reference = |(secret_name, mut file): (String, FileTarget)| {
+        // Templates name a secret by its target, which Docker keeps relative.
+        file.name = file.name.strip_prefix("/run/secrets/").unwrap_or(&file.name).to_owned();
+        SecretReference { file: Some(file), secret_name, secret_id: String::new() }
+    };
+    references(scope, PayloadKind::Secret, of).into_iter().map(reference).collect()
+}
+
+pub(super) fn configs(scope: &Scope<'_>, of: &Field<'_>) -> Vec<ConfigReference> {
+    let reference = |(config_name, file)| ConfigReference {
+        file: Some(file),
+        config_name,
+        ..ConfigReference::default()
+    };
+    references(scope, PayloadKind::Config, of).into_iter().map(reference).collect()
+}
+
+fn references(
+    scope: &Scope<'_>,
+    kind: PayloadKind,
+    service: &Field<'_>,
+) -> Vec<(String, FileTarget)> {
+    let mut found = Vec::new();
+    for item in service.list(section(kind)) {
+        let key = item.text("source").unwrap_or_default();
+        let file = FileTarget {
+            name: item.text("target").unwrap_or_else(|| key.clone()),
+            uid: item.number::<u32>("uid").unwrap_or(0).to_string(),
+            gid: item.number::<u32>("gid").unwrap_or(0).to_string(),
+            mode: item.mode("mode").unwrap_or(0o444),
+        };
+        found.extend(scope.definition(section(kind), &key).map(|(_, name)| (name, file)));
+    }
+    found
+}
+
+/// The secret or config that the file calls `key`.
+pub(super) fn define(
+    scope: &Scope<'_>,
+    kind: PayloadKind,
+    key: &str,
+    files: &dyn Files,
+) -> Option<Payload> {
+    let (field, name) = scope.definition(section(kind), key)?;
+    let mut payload = Payload { origin: field.origin(), name, ..Payload::default() };
+    if field.flag("external") {
+        field.skip();
+        return Some(payload);
+    }
+    if let Err(error) = check_name(&payload.name) {
+        field.error(format!("{:?}: {error}", payload.name));
+    }
+    payload.labels = scope.labels(Some(&field));
+    payload.templating = field.choice("template_driver", &["golang"]).is_some();
+    let (source, data) = content(scope, kind, &field, files)?;
+    if data.is_empty() {
+        source.error("the content is empty, but it needs at least one byte");
+    } else if data.len() >= kind.size_limit() {
+        source.error(format!(
+            "the content must be smaller than {} KiB: use a bind mount for larger files",
+            kind.size_limit() >> 10
+        ));
+    }
+    Some(Payload { data: Some(data), ..payload })
+}
+
+/// The content, and the key that provides it.
+fn content<'a>(
+    scope: &Scope<'_>,
+    kind: PayloadKind,
+    definition: &Field<'a>,
+    files: &dyn Files,
+) -> Option<(Field<'a>, Vec<u8>)> {
+    if let Some(file) = definition.get("file") {
+        let data = file.parse(|text| {
+            let path = scope.resolve(&file, text);
+            let read = files.read(&path, kind.size_limit());
+            read.map_err(|error| format!("cannot read {}: {error}", path.display()))
+        })?;
+        return Some((file, data));
+    }
+    if let Some(variable) = definition.get("environment") {
+        let data = variable.parse(|name| match scope.project.environment.get(name) {
+            Some(value) => Ok(value.clone().into_bytes()),
+            None => Err(format!("the variable {name} is not set: export it, or add it to .env")),
+        })?;
+        return Some((variable, data));
+    }
+    let Some(content) = definition.get("content") else {
+        definition.refuse("give the content with `file` or `environment`, or set external: true");
+        return None;
+    };
+    let data = content.as_text()?.into_bytes();
+    Some((content, data))
+}

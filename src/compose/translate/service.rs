@@ -1,0 +1,135 @@
+//! Assembles the spec of each service, and its dependencies.
+
+use std::collections::BTreeSet;
+
+use super::field::Field;
+use super::{Scope, container, deploy, mounts, networks, payloads};
+use crate::compose::stack::{Condition, Dependency, LABEL_IMAGE, ResolveImage, Service};
+use crate::model::engine::Driver;
+use crate::model::engine::service::{EndpointSpec, ServiceSpec};
+use crate::model::engine::task::TaskSpec;
+use crate::model::name::Name;
+
+const LOG_DRIVERS: [&str; 3] = ["json-file", "local", "none"];
+const LOG_OPTIONS: [&str; 2] = ["max-size", "max-file"];
+
+pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
+    let fields = scope.services();
+    let dependencies: Vec<_> = fields.iter().map(|(_, it)| dependencies(scope, it)).collect();
+    let awaited = dependencies.iter().flatten().filter(|it| it.condition == Condition::Completed);
+    let jobs: BTreeSet<String> = awaited.map(|it| it.service.clone()).collect();
+    let links = networks::Links::collect(scope);
+    let mut services = Vec::new();
+    for ((key, field), depends_on) in fields.iter().zip(dependencies) {
+        let name = scope.service_name(key);
+        if let Err(error) = Name::new(&name) {
+            field.error(format!("invalid service name {name:?}: {error}"));
+        }
+        let is_job = jobs.contains(&name);
+        let mut service = translate(scope, field, key, is_job);
+        let attachments = networks::attachments(scope, field, key, &links);
+        let ports = networks::ports(field, &attachments);
+        service.spec.endpoint_spec.get_or_insert_default().ports = ports;
+        service.spec.task_template.networks = attachments;
+        services.push(Service { depends_on, ..service });
+    }
+    services
+}
+
+fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> Service {
+    let (deploy, extensions) = (field.get("deploy"), field.get("x-skep"));
+    let (mounts, mut local_paths) = mounts::translate(scope, field, key);
+    let shared_binds = extensions.as_ref().is_some_and(|it| it.flag("shared_binds"));
+    if shared_binds {
+        local_paths.clear();
+    }
+    let mut container = container::translate(scope, field);
+    container.mounts = mounts;
+    container.secrets = payloads::secrets(scope, field);
+    container.configs = payloads::configs(scope, field);
+    let mut labels = scope.labels(deploy.as_ref());
+    labels.insert(LABEL_IMAGE.to_owned(), container.image.clone());
+    let mode = deploy::mode(field, is_job);
+    let is_job = mode.replicated_job.is_some() || mode.global_job.is_some();
+    let rollout = |key| deploy::update_config(&deploy.as_ref()?.get(key)?, is_job);
+    let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
+    let endpoint_mode =
+        deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
+    let spec = ServiceSpec {
+        name: scope.service_name(key),
+        labels,
+        task_template: TaskSpec {
+            container_spec: Some(container),
+            resources: Some(deploy::resources(field)),
+            restart_policy: Some(deploy::restart_policy(field, is_job)),
+            placement: Some(deploy::placement(field)),
+            log_driver: field.get("logging").and_then(|logging| log_driver(&logging)),
+            on_disconnect: on_disconnect.unwrap_or_default().to_owned(),
+            ..TaskSpec::default()
+        },
+        mode,
+        update_config: rollout("update_config"),
+        rollback_config: rollout("rollback_config"),
+        endpoint_spec: Some(EndpointSpec {
+            mode: endpoint_mode.unwrap_or_default().to_owned(),
+            ports: Vec::new(),
+        }),
+        ..ServiceSpec::default()
+    };
+    let resolve_image = field.get("pull_policy").and_then(|policy| resolve_image(&policy));
+    let (origin, depends_on) = (field.origin(), Vec::new());
+    Service { origin, spec, depends_on, resolve_image, local_paths, shared_binds }
+}
+
+fn dependencies(scope: &Scope<'_>, service: &Field<'_>) -> Vec<Dependency> {
+    let conditions = ["service_started", "service_healthy", "service_completed_successfully"];
+    let mut found = Vec::new();
+    for (key, field) in service.get("depends_on").map(|it| it.entries()).unwrap_or_default() {
+        let dependency = Dependency {
+            service: scope.service_name(key),
+            condition: match field.choice("condition", &conditions) {
+                Some("service_healthy") => Condition::Healthy,
+                Some("service_completed_successfully") => Condition::Completed,
+                _ => Condition::Started,
+            },
+            required: field.boolean("required").unwrap_or(true),
+            restart: field.flag("restart"),
+        };
+        // An optional dependency may belong to an inactive profile.
+        if scope.root.node.get("services").is_some_and(|all| all.get(key).is_some()) {
+            found.push(dependency);
+        }
+    }
+    found
+}
+
+fn resolve_image(policy: &Field<'_>) -> Option<ResolveImage> {
+    match policy.as_text()?.as_str() {
+        "always" => Some(ResolveImage::Always),
+        "missing" | "if_not_present" => Some(ResolveImage::Changed),
+        "never" => Some(ResolveImage::Never),
+        _ => {
+            policy.ignore("every deploy looks up the image's digest");
+            None
+        }
+    }
+}
+
+fn log_driver(logging: &Field<'_>) -> Option<Driver> {
+    let name = logging.text("driver").unwrap_or_else(|| LOG_DRIVERS[0].to_owned());
+    if !LOG_DRIVERS.contains(&name.as_str()) {
+        logging.ignore(&format!(
+            "skep has no log driver {name:?}, and keeps the logs for 'skep stack logs' instead"
+        ));
+        return None;
+    }
+    let mut driver = Driver { name, ..Driver::default() };
+    for (key, option) in logging.get("options").map(|it| it.entries()).unwrap_or_default() {
+        if LOG_OPTIONS.contains(&key) {
+            driver.options.extend(option.as_text().map(|value| (key.to_owned(), value)));
+        } else {
+            option.ignore("only max-size and max-file have an effect");
+        }
+    }
+    Some(driver)
+}

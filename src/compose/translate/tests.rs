@@ -1,0 +1,362 @@
+//! From the text of a Compose file to specs and diagnostics.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use super::translate;
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::load::{Options, load};
+use crate::compose::project::Files;
+use crate::compose::stack::{Condition, Stack};
+
+/// A project in `/srv/shop` with this Compose file.
+struct Directory<'a>(&'a str);
+
+impl Files for Directory<'_> {
+    fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        match path.to_str().unwrap() {
+            "/srv/shop/compose.yaml" => Ok(self.0.into()),
+            "/srv/shop/key.txt" => Ok(b"from a file".into()),
+            "/srv/shop/empty" => Ok(Vec::new()),
+            "/srv/shop/large" => Ok(vec![0; limit + 1]),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+}
+
+fn run(text: &str) -> (Stack, Diagnostics) {
+    let variables = [("HOME", "/home/pi"), ("TOKEN", "from a variable")];
+    let options = Options {
+        working_directory: PathBuf::from("/srv/shop"),
+        environment: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        ..Options::default()
+    };
+    let (project, diagnostics) = load(&options, &Directory(text));
+    assert_eq!(diagnostics.errors, [], "{text}");
+    translate(&project.unwrap(), &Directory(text))
+}
+
+/// The service `web` with these keys, after the top-level keys that follow a `|`.
+fn file(keys: &str) -> String {
+    let (keys, top) = keys.split_once(" | ").unwrap_or((keys, ""));
+    format!("services:\n  web: {{image: app, {keys}}}\n{top}")
+}
+
+fn spec(stack: &Stack, name: &str) -> Value {
+    serde_json::to_value(&stack.services.iter().find(|it| it.spec.name == name).unwrap().spec)
+        .unwrap()
+}
+
+/// Each case has service keys, a JSON pointer below `base`, and the expected value.
+fn check(base: &str, cases: &[(&str, &str, Value)]) {
+    for (keys, pointer, expected) in cases {
+        let (stack, diagnostics) = run(&file(keys));
+        assert_eq!([diagnostics.errors, diagnostics.warnings].concat(), [], "{keys}");
+        let spec = spec(&stack, "shop_web");
+        assert_eq!(
+            spec.pointer(&format!("{base}/{pointer}")).unwrap_or(&Value::Null),
+            expected,
+            "{keys}"
+        );
+    }
+}
+
+#[test]
+fn container_keys() {
+    let device =
+        json!([{"PathOnHost": "/dev/a", "PathInContainer": "/dev/b", "CgroupPermissions": "r"}]);
+    let ulimits =
+        json!([{"Name": "core", "Soft": 0, "Hard": 0}, {"Name": "nofile", "Soft": 0, "Hard": 2}]);
+    let health =
+        json!({"Test": ["CMD-SHELL", "true"], "Interval": 90_000_000_000_i64, "Retries": 2});
+    let templates = r#"environment: {A: "{{.Task.Slot}}", B: "{{range .}}{{end}}", C: }"#;
+    check(
+        "/TaskTemplate/ContainerSpec",
+        &[
+            ("labels: [a=b]", "Labels", json!({"a": "b", "com.docker.stack.namespace": "shop"})),
+            ("entrypoint: sh -c, command: [ls]", "Command", json!(["sh", "-c"])),
+            ("entrypoint: [], command: [ls, /]", "Command", json!(["ls", "/"])),
+            ("entrypoint: '', command: [ls, /]", "Args", Value::Null),
+            (templates, "Env", json!(["A={{.Task.Slot}}", r#"B={{"{{"}}range .}}{{"{{"}}end}}"#])),
+            ("uts: host", "Hostname", json!("{{.Node.Hostname}}")),
+            ("group_add: [44, video]", "Groups", json!(["44", "video"])),
+            ("devices: ['/dev/a:/dev/b:r']", "Devices", device),
+            ("device_cgroup_rules: ['c 189:* rwm']", "DeviceCgroupRules", json!(["c 189:* rwm"])),
+            ("privileged: true", "Privileged", json!(true)),
+            ("security_opt: ['no-new-privileges:true']", "Privileges/NoNewPrivileges", json!(true)),
+            ("shm_size: 1gb", "ShmSize", json!(1 << 30)),
+            ("pid: host", "PidMode", json!("host")),
+            ("ipc: private", "IpcMode", Value::Null),
+            ("cap_add: [net_raw, CAP_CHOWN]", "CapabilityAdd", json!(["CAP_CHOWN", "CAP_NET_RAW"])),
+            ("ulimits: {core: 0, nofile: {soft: 0, hard: 2}}", "Ulimits", ulimits),
+            (
+                "extra_hosts: ['a:::1', 'b:host-gateway']",
+                "Hosts",
+                json!(["::1 a", "host-gateway b"]),
+            ),
+            ("dns: 1.1.1.1, expose: [80]", "DNSConfig/Nameservers", json!(["1.1.1.1"])),
+            ("healthcheck: {test: 'true', interval: 1m30s, retries: 2}", "Healthcheck", health),
+            ("healthcheck: {disable: true}", "Healthcheck/Test", json!(["NONE"])),
+            ("stop_grace_period: 0s", "StopGracePeriod", json!(0)),
+        ],
+    );
+}
+
+#[test]
+fn scheduling_keys() {
+    let limits = json!({"NanoCPUs": 500_000_000, "MemoryBytes": 64 << 20});
+    let both = "restart: always, deploy: {restart_policy: {condition: none}}";
+    check(
+        "/TaskTemplate",
+        &[
+            ("tty: true", "RestartPolicy/Condition", json!("on-failure")),
+            ("deploy: {replicas: 1}", "RestartPolicy/Condition", json!("any")),
+            ("restart: no", "RestartPolicy/Condition", json!("none")),
+            ("restart: unless-stopped", "RestartPolicy/Condition", json!("any")),
+            (
+                "restart: 'on-failure:3'",
+                "RestartPolicy",
+                json!({"Condition": "on-failure", "MaxAttempts": 3}),
+            ),
+            (both, "RestartPolicy/Condition", json!("none")),
+            ("mem_limit: 64m, cpus: 0.5, pids_limit: -1", "Resources/Limits", limits.clone()),
+            ("mem_limit: 64m, cpu_quota: 50000", "Resources/Limits", limits.clone()),
+            (
+                "deploy: {resources: {limits: {memory: 64M, cpus: '0.5'}}}",
+                "Resources/Limits",
+                limits,
+            ),
+            (
+                "deploy: {resources: {limits: {cpus: 0.1}}}",
+                "Resources/Limits/NanoCPUs",
+                json!(100_000_000),
+            ),
+            (
+                "platform: linux/arm64/v8",
+                "Placement/Constraints",
+                json!(["node.platform.arch==arm64"]),
+            ),
+            ("x-skep: {on_disconnect: stop}", "OnDisconnect", json!("stop")),
+            ("logging: {options: {max-size: 1m}}", "LogDriver/Options", json!({"max-size": "1m"})),
+        ],
+    );
+    check(
+        "",
+        &[
+            ("scale: 3", "Mode", json!({"Replicated": {"Replicas": 3}})),
+            ("deploy: {replicas: 0}", "Mode", json!({"Replicated": {"Replicas": 0}})),
+            ("deploy: {mode: global}", "Mode", json!({"Global": {}})),
+            ("deploy: {update_config: {order: start-first}}", "UpdateConfig/Parallelism", json!(1)),
+            ("deploy: {update_config: {parallelism: 0}}", "UpdateConfig/Parallelism", json!(0)),
+        ],
+    );
+}
+
+#[test]
+fn network_keys() {
+    let names = json!([{"Target": "shop_default", "Aliases": ["front", "web", "www"]}]);
+    let private = json!([{"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080,
+        "PublishMode": "ingress", "HostIP": "127.0.0.1"}]);
+    let extended = "ports: [{target: 80, x-skep: {interface: eth0}}]";
+    let host = "networks: [outside] | networks: {outside: {external: true, name: host}}";
+    check(
+        "",
+        &[
+            ("container_name: front, hostname: www", "TaskTemplate/Networks", names),
+            ("network_mode: none", "TaskTemplate/Networks", json!([{"Target": "none"}])),
+            (host, "TaskTemplate/Networks", json!([{"Target": "host"}])),
+            ("ports: ['127.0.0.1:8080:80']", "EndpointSpec/Ports", private),
+            ("ports: ['0.0.0.0:80:80', '[::]:80:80']", "EndpointSpec/Ports/1", Value::Null),
+            (extended, "EndpointSpec/Ports/0/Interface", json!("eth0")),
+        ],
+    );
+    let pool = "{driver: bridge, internal: true, ipam: {config: [{subnet: 172.20.0.0/16}]}}";
+    let (stack, _) =
+        run(&file(&format!("networks: [back] | networks: {{back: {pool}, unused: }}")));
+    let [network] = &stack.networks[..] else { panic!("{:?}", stack.networks) };
+    let request = serde_json::to_value(&network.request).unwrap();
+    assert_eq!((&request["Driver"], &request["Internal"]), (&json!("overlay"), &json!(true)));
+    assert_eq!(request["IPAM"]["Config"], json!([{"Subnet": "172.20.0.0/16"}]));
+}
+
+#[test]
+fn mount_keys() {
+    let tmpfs = json!({"SizeBytes": 64 << 20, "Mode": 0o1770, "Options": [["exec"], ["uid", "5"]]});
+    let device =
+        "volumes: ['v:/a'] | volumes: {v: {driver_opts: {type: none, o: bind, device: ./d}}}";
+    let unpinned = "volumes: ['v:/a'] | volumes: {v: {name: cache, x-skep: {pinned: false}}}";
+    check(
+        "/TaskTemplate/ContainerSpec/Mounts/0",
+        &[
+            ("volumes: ['../a/./b:/a']", "Source", json!("/srv/a/b")),
+            ("volumes: ['~/a:/a:ro']", "Source", json!("/home/pi/a")),
+            (
+                "volumes: ['/a:/a:rslave']",
+                "BindOptions",
+                json!({"Propagation": "rslave", "CreateMountpoint": true}),
+            ),
+            ("volumes: ['/run/docker.sock:/a']", "BindOptions/CreateMountpoint", Value::Null),
+            ("volumes: [{type: bind, source: /a, target: /a}]", "BindOptions", Value::Null),
+            ("volumes: ['v:/a'] | volumes: {v: }", "Source", json!("shop_v")),
+            ("volumes: [/var/lib/db]", "Source", json!("shop_web_var-lib-db_{{.Task.Slot}}")),
+            (device, "VolumeOptions/DriverConfig/Options/device", json!("/srv/shop/d")),
+            (unpinned, "VolumeOptions/Labels/skep.pinned", json!("false")),
+            ("tmpfs: '/run:rw,exec,size=64M,mode=1770,uid=5'", "TmpfsOptions", tmpfs),
+            (
+                "volumes: [{type: tmpfs, target: /a, tmpfs: {mode: 0o770}}]",
+                "TmpfsOptions/Mode",
+                json!(0o770),
+            ),
+        ],
+    );
+    for (keys, expected) in [
+        ("volumes: ['./a:/a', '/b:/b', '~:/c']", &["/srv/shop/a", "/home/pi"][..]),
+        ("volumes: ['./a:/a'], x-skep: {shared_binds: true}", &[]),
+        (device, &["/srv/shop/d"]),
+    ] {
+        let expected: Vec<PathBuf> = expected.iter().map(PathBuf::from).collect();
+        assert_eq!(run(&file(keys)).0.services[0].local_paths, expected, "{keys}");
+    }
+}
+
+#[test]
+fn secrets_and_configs_get_their_content() {
+    let (stack, diagnostics) = run(&file(
+        "secrets: [a, {source: b, target: /etc/b, uid: '5', mode: 0440}, c], configs: [d] | \
+         secrets: {a: {file: key.txt}, b: {environment: TOKEN}, c: {external: true}}\n\
+         configs: {d: {content: inline, template_driver: golang}}",
+    ));
+    assert_eq!(diagnostics.errors, []);
+    let payloads = stack.secrets.iter().chain(&stack.configs);
+    let found: Vec<_> =
+        payloads.map(|it| (it.name.as_str(), it.data.as_deref(), it.templating)).collect();
+    assert_eq!(
+        found,
+        [
+            ("shop_a", Some(&b"from a file"[..]), false),
+            ("shop_b", Some(b"from a variable"), false),
+            ("c", None, false),
+            ("shop_d", Some(b"inline"), true),
+        ]
+    );
+    let secrets = &spec(&stack, "shop_web")["TaskTemplate"]["ContainerSpec"]["Secrets"];
+    assert_eq!(secrets[0]["File"], json!({"Name": "a", "UID": "0", "GID": "0", "Mode": 0o444}));
+    assert_eq!(
+        secrets[1]["File"],
+        json!({"Name": "/etc/b", "UID": "5", "GID": "0", "Mode": 0o440})
+    );
+}
+
+#[test]
+fn dependencies_make_jobs_and_links_make_aliases() {
+    let (stack, diagnostics) = run(
+        "services:
+  db: {image: db}
+  init: {image: app}
+  web: {image: app, links: ['db:database'], depends_on: {init: {condition: service_completed_successfully}}}",
+    );
+    assert_eq!(diagnostics.errors, []);
+    assert_eq!(
+        spec(&stack, "shop_db")["TaskTemplate"]["Networks"][0]["Aliases"],
+        json!(["database", "db"])
+    );
+    let init = spec(&stack, "shop_init");
+    assert_eq!(init["Mode"]["ReplicatedJob"]["TotalCompletions"], 1);
+    assert_eq!(init["TaskTemplate"]["RestartPolicy"]["Condition"], "none");
+    let found: Vec<_> =
+        stack.services[2].depends_on.iter().map(|it| (it.service.as_str(), it.condition)).collect();
+    assert_eq!(found, [("shop_db", Condition::Started), ("shop_init", Condition::Completed)]);
+}
+
+/// Each case has service keys, and the start of the only diagnostic after the file's name.
+fn check_diagnostics(are_errors: bool, cases: &[(&str, &str)]) {
+    for (keys, expected) in cases {
+        let (_, Diagnostics { errors, warnings }) = run(&file(keys));
+        let (found, others) = if are_errors { (errors, warnings) } else { (warnings, errors) };
+        assert_eq!((found.len(), &others[..]), (1, &[][..]), "{keys}: {found:?}");
+        let text = found[0].to_string();
+        assert!(text.starts_with(&format!("compose.yaml:{expected}")), "{keys}: {text}");
+    }
+}
+
+#[test]
+fn keys_without_an_effect_get_a_warning() {
+    check_diagnostics(
+        false,
+        &[
+            ("build: .", "2: services.web.build: ignored: skep does not build"),
+            (
+                "logging: {driver: loki, options: {url: a}}",
+                "2: services.web.logging: ignored: skep has no log",
+            ),
+            ("logging: {options: {tag: a}}", "2: services.web.logging.options.tag: ignored"),
+            ("cpuset: '0'", "2: services.web.cpuset: ignored"),
+            ("network_mode: host, ports: [80]", "2: services.web.ports: ignored"),
+            ("volumes: ['/a:/a:z']", "2: services.web.volumes.bind.selinux: ignored"),
+            (
+                "ports: ['8000-8005:80']",
+                "2: services.web.ports.published: skep publishes the first",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn unsupported_keys_get_an_error_with_a_remedy() {
+    check_diagnostics(
+        true,
+        &[
+            (
+                "tty: true}\n  app: {build: .",
+                "3: services.app.build: skep does not build images: build it",
+            ),
+            (
+                "network_mode: 'container:vpn'",
+                "2: services.web.network_mode: \"container:vpn\" is not supported",
+            ),
+            (
+                "networks: [a] | networks: {a: {driver: macvlan, driver_opts: {parent: eth0}}}",
+                "3: networks.a.driver: the",
+            ),
+            (
+                "networks: {default: {ipv4_address: 10.1.0.5}}",
+                "2: services.web.networks.default.ipv4_address: static",
+            ),
+            (
+                "networks: [a] | networks: {a: {enable_ipv6: true}}",
+                "3: networks.a.enable_ipv6: networks use IPv4",
+            ),
+            (
+                "volumes: ['v:/a'] | volumes: {v: {driver: pxd}}",
+                "3: volumes.v.driver: the volume driver",
+            ),
+            ("gpus: all", "2: services.web.gpus: device requests"),
+            ("runtime: nvidia", "2: services.web.runtime: \"nvidia\" is not supported: use runc"),
+            ("cpu_rt_period: 5", "2: services.web.cpu_rt_period: not supported by skep"),
+            ("entrypoint: []", "2: services.web.entrypoint: an empty entrypoint needs"),
+            ("dns: example.com", "2: services.web.dns: \"example.com\" is not an IP address"),
+            (
+                "x-skep: {on_disconect: stop}",
+                "2: services.web.x-skep.on_disconect: skep has no such setting here (did you",
+            ),
+            (
+                "secrets: [a] | secrets: {a: {file: missing}}",
+                "3: secrets.a.file: cannot read /srv/shop/missing",
+            ),
+            (
+                "secrets: [a] | secrets: {a: {file: empty}}",
+                "3: secrets.a.file: the content is empty",
+            ),
+            (
+                "secrets: [a] | secrets: {a: {file: large}}",
+                "3: secrets.a.file: the content must be smaller than 500 KiB",
+            ),
+            (
+                "secrets: [a] | secrets: {a: {environment: UNSET}}",
+                "3: secrets.a.environment: the variable UNSET is not",
+            ),
+        ],
+    );
+}

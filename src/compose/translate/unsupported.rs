@@ -1,0 +1,91 @@
+//! Reports the keys that the translation has not read.
+
+use super::field::Field;
+use crate::base::nearest::nearest;
+use crate::compose::node::Value;
+
+/// Keys that do not change what an application does, and why they have no effect.
+const HARMLESS: &[(&[&str], &str)] = &[
+    (&["build"], "skep does not build images; it runs the one that `image` names"),
+    (&["develop", "attach"], "it applies only to Docker Compose's own commands"),
+    (&["annotations"], "skep passes no annotations to the runtime; use labels"),
+    (&["memswap_limit", "mem_swappiness"], "skep does not configure swap"),
+    (&["oom_kill_disable"], "use oom_score_adj to protect a service"),
+    (&["cpuset", "cpu_count", "cpu_percent"], "limit a service's CPU time with cpus"),
+    (&["blkio_config", "storage_opt"], "skep does not limit disk use"),
+    (&["cgroup_parent"], "skep places containers in its own cgroup"),
+    (&["selinux"], "skep does not relabel files for SELinux"),
+    (&["priority", "gw_priority"], "skep chooses the order of a task's networks"),
+    (&["app_protocol"], "the routing mesh treats all protocols alike"),
+    (&["pull_refresh_after"], "every deploy looks up the image's digest"),
+];
+
+/// Keys that change what an application does, and the remedy.
+const REFUSED: &[(&[&str], &str)] = &[
+    (
+        &["ipv4_address", "ipv6_address", "link_local_ips", "aux_addresses"],
+        "static addresses are not supported: remove the key, and reach the service by its name",
+    ),
+    (
+        &["mac_address", "interface_name"],
+        "skep chooses a task's interfaces: remove the key, or use network_mode: host",
+    ),
+    (
+        &["volumes_from"],
+        "not supported: mount the same named volumes or paths in both services instead",
+    ),
+    (
+        &["gpus", "devices"],
+        "device requests are not supported: list the device files under the service's `devices`",
+    ),
+    (
+        &["post_start", "pre_start", "pre_stop"],
+        "lifecycle hooks are not supported: move the command into the entrypoint",
+    ),
+    (&["use_api_socket"], "not supported: mount the socket under `volumes` instead"),
+];
+
+/// The keys of the `x-skep` mappings, for suggestions.
+const EXTENSIONS: [&str; 7] = [
+    "on_disconnect",
+    "shared_binds",
+    "pinned",
+    "shareable",
+    "interface",
+    "source",
+    "proxy_protocol",
+];
+
+/// Records a warning or an error for each unread key below `field`.
+pub(super) fn report(field: &Field<'_>) {
+    for (key, child) in field.children() {
+        let is_extension = field.path.ends_with("x-skep");
+        if child.was_read() || key == "x-skep" {
+            report(&child);
+        } else if is_extension {
+            let near = nearest(key, EXTENSIONS.into_iter()).filter(|near| *near != key);
+            let hint = near.map(|near| format!(" (did you mean {near:?}?)")).unwrap_or_default();
+            child.error(format!("skep has no such setting here{hint}: see 'skep help stacks'"));
+        } else if key.starts_with("x-") || is_unset(&child) {
+            // Other tools' extensions, and values that ask for nothing.
+        } else if let Some(reason) = lookup(HARMLESS, key) {
+            child.ignore(reason);
+        } else {
+            child.error(lookup(REFUSED, key).unwrap_or("not supported by skep: remove the key"));
+        }
+    }
+}
+
+fn lookup(table: &[(&[&str], &'static str)], key: &str) -> Option<&'static str> {
+    table.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, text)| *text)
+}
+
+fn is_unset(field: &Field<'_>) -> bool {
+    match &field.node.value {
+        Value::Null | Value::Bool(false) => true,
+        Value::String(text) => text.is_empty(),
+        Value::List(items) => items.is_empty(),
+        Value::Map(entries) => entries.is_empty(),
+        Value::Bool(true) | Value::Int(_) | Value::Float(_) => false,
+    }
+}
