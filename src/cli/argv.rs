@@ -56,7 +56,7 @@ pub struct Place {
 }
 
 /// Other names of commands. A name stands for a path below where it is found.
-pub const ALIASES: [(&str, &str, &[&str]); 19] = [
+pub const ALIASES: [(&str, &str, &[&str]); 23] = [
     ("", "images", &["image", "ls"]),
     ("", "rmi", &["image", "rm"]),
     ("config", "list", &["ls"]),
@@ -70,6 +70,10 @@ pub const ALIASES: [(&str, &str, &[&str]); 19] = [
     ("secret", "remove", &["rm"]),
     ("service", "list", &["ls"]),
     ("service", "remove", &["rm"]),
+    ("stack", "down", &["rm"]),
+    ("stack", "list", &["ls"]),
+    ("stack", "remove", &["rm"]),
+    ("stack", "up", &["deploy"]),
     ("volume", "list", &["ls"]),
     ("volume", "remove", &["rm"]),
     ("", "services", &["service", "ls"]),

@@ -29,6 +29,7 @@ pub static PAGES: &[Page] = &[
     page!("clusters"),
     page!("services"),
     page!("compose"),
+    page!("stacks"),
     page!("storage"),
     page!("networking"),
     page!("security"),

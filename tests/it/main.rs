@@ -39,6 +39,7 @@ mod runtime;
 mod service;
 mod service_image;
 mod service_requests;
+mod stack;
 mod stack_config;
 mod storage;
 mod survival;

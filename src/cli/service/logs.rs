@@ -59,8 +59,30 @@ pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     if tty && !args.raw {
         return Err(plain("tty service logs only supported with --raw"));
     }
-    let request = request(&base, args)?;
-    let answer = ctx.client.stream("GET", &request, Payload::None)?;
+    stream(ctx, &format!("{base}/logs?"), args, Source { tty, local, width })
+}
+
+/// Streams the merged logs of several services. `args.target` is not used.
+pub fn run_merged(ids: &[&str], args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
+    let route = format!("/skep/logs?service={}&", ids.join(","));
+    stream(ctx, &route, args, Source { tty: false, local: false, width: 1 })
+}
+
+/// How a log stream is displayed.
+#[derive(Clone, Copy)]
+struct Source {
+    /// The stream has no frames.
+    tty: bool,
+    /// The cluster has no quorum, so names come from the local tasks.
+    local: bool,
+    /// Digits of the highest slot.
+    width: usize,
+}
+
+/// `route` ends where a query parameter can follow.
+fn stream(ctx: &mut Context, route: &str, args: &Logs, source: Source) -> Result<(), CliError> {
+    let Source { tty, local, width } = source;
+    let answer = ctx.client.stream("GET", &request(route, args)?, Payload::None)?;
     let client = ctx.client.clone();
     let mut prefixes = Prefixes {
         names: Names::new(&client, !args.no_resolve),
@@ -93,8 +115,8 @@ fn find_local(local: &LocalTasks, target: &str) -> Option<(String, bool, usize)>
     Some((format!("/tasks/{}", encode(target)), tty(task), 1))
 }
 
-fn request(base: &str, args: &Logs) -> Result<String, CliError> {
-    let mut request = format!("{base}/logs?stdout=1&stderr=1");
+fn request(route: &str, args: &Logs) -> Result<String, CliError> {
+    let mut request = format!("{route}stdout=1&stderr=1");
     if args.follow {
         request.push_str("&follow=1");
     }

@@ -24,10 +24,20 @@ const LISTING: Listing<'_> = Listing {
 /// Lists services.
 pub fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let path = Filters::new(&args.filter).on("/services?status=true")?;
-    let mut services: Vec<Service> = ctx.client.get(&path)?;
+    let services = ctx.client.get(&path)?;
+    print(ctx, services, args.format.as_deref(), args.quiet)
+}
+
+/// Prints the table of services.
+pub fn print(
+    ctx: &mut Context,
+    mut services: Vec<Service>,
+    format: Option<&str>,
+    quiet: bool,
+) -> Result<(), CliError> {
     services.sort_by(|a, b| natural(&a.spec.name, &b.spec.name));
     let rows: Vec<Row> = services.iter().map(line).collect();
-    ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+    ctx.print(&LISTING.text(&rows, format, quiet)?)
 }
 
 fn line(service: &Service) -> Row {

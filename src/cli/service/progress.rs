@@ -96,23 +96,26 @@ fn look(client: &Client, id: &str) -> Result<Seen, CliError> {
     let tasks: Vec<Task> = client.get(&filters.on("/tasks")?)?;
     let nodes: Vec<Node> = client.get("/nodes")?;
     // After a rollback the failed task is not up to date, so the list does not contain it.
-    let message = service.update_status.as_ref().map_or("", |status| status.message.as_str());
-    let failed = message.split_once(" of task ").and_then(|(_, rest)| {
-        let id = rest.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
-        Names::new(client, false).find_task(id)
-    });
+    let failed = failed_task(client, &service);
     Ok(Seen { service, tasks, nodes, failed })
 }
 
+/// The task whose failure paused the service's update or rolled it back.
+pub fn failed_task(client: &Client, service: &Service) -> Option<Task> {
+    let (_, rest) = service.update_status.as_ref()?.message.split_once(" of task ")?;
+    let id = rest.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
+    Names::new(client, false).find_task(id)
+}
+
 /// What was drawn so far.
-#[derive(Default)]
-struct Screen {
+#[derive(Debug, Default)]
+pub struct Screen {
     drawn: Vec<String>,
 }
 
 impl Screen {
     /// Shows lines: over the earlier ones on a terminal, else those that are new.
-    fn draw(&mut self, ctx: &mut Context, lines: &[String]) -> Result<(), CliError> {
+    pub fn draw(&mut self, ctx: &mut Context, lines: &[String]) -> Result<(), CliError> {
         if lines == self.drawn {
             return Ok(());
         }

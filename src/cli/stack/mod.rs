@@ -1,7 +1,20 @@
 //! `stack …`: applications that Compose files describe.
 
+mod cluster;
 mod config;
+mod deploy;
+mod list;
 pub mod load;
+mod logs;
+mod order;
+mod payloads;
+mod placement;
+mod plan;
+mod progress;
+mod remove;
+mod resources;
+mod rollout;
+mod services;
 
 use super::args::stack::StackCommand;
 use super::context::Context;
@@ -11,5 +24,11 @@ use super::error::CliError;
 pub fn run(command: StackCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         StackCommand::Config(args) => config::run(args, ctx),
+        StackCommand::Deploy(args) => deploy::run(&args, ctx),
+        StackCommand::Logs(args) => logs::run(args, ctx),
+        StackCommand::Ls(args) => list::stacks(&args, ctx),
+        StackCommand::Ps(args) => list::tasks(args, ctx),
+        StackCommand::Rm(args) => remove::run(&args, ctx),
+        StackCommand::Services(args) => list::services(&args, ctx),
     }
 }

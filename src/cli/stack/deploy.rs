@@ -1,0 +1,85 @@
+//! `stack deploy`: loads the files, plans, and applies the plan.
+//!
+//! **Invariant:** nothing is written until the whole plan is valid. Each write brings the cluster
+//! closer to the file, and the next plan starts from the cluster's state, so running an interrupted
+//! deploy again completes it.
+
+use std::collections::BTreeMap;
+
+use super::load::{self, HostFiles, LoadOptions};
+use super::payloads::PayloadPlan;
+use super::plan::Plan;
+use super::rollout::Rollout;
+use super::services::container;
+use crate::cli::CliError;
+use crate::cli::args::stack::Deploy;
+use crate::cli::context::Context;
+use crate::cli::error::plain;
+use crate::compose::translate::translate;
+use crate::model::engine::Created;
+
+pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
+    let project = load::load(&LoadOptions {
+        files: args.compose_file.clone(),
+        name: args.stack.clone(),
+        env_files: args.env_file.clone(),
+        profiles: args.profile.clone(),
+        skip_interpolation: false,
+    })?;
+    let (stack, diagnostics) = translate(&project, &HostFiles);
+    load::report(diagnostics)?;
+    let mut plan = Plan::new(ctx, stack, args)?;
+    plan.notes.iter().try_for_each(|note| ctx.line(note))?;
+    if args.dry_run {
+        return plan.describe().iter().try_for_each(|line| ctx.line(line));
+    }
+    plan.prune.iter().try_for_each(|service| service.apply(ctx))?;
+    for network in &plan.networks {
+        ctx.line(&format!("Creating network {}", network.name))?;
+        let created = ctx.client.post("/networks/create", network);
+        created.map_err(failed_to("create", "network", &network.name))?;
+    }
+    let secrets = write_payloads(ctx, &plan.secrets)?;
+    let configs = write_payloads(ctx, &plan.configs)?;
+    for service in &mut plan.services {
+        let container = container(&mut service.wanted.spec);
+        for secret in &mut container.secrets {
+            secrets.get(&secret.secret_name).inspect(|id| secret.secret_id.clone_from(id));
+        }
+        for config in &mut container.configs {
+            configs.get(&config.config_name).inspect(|id| config.config_id.clone_from(id));
+        }
+    }
+    Rollout::new(&plan, args).run(ctx)?;
+    plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
+}
+
+/// Returns the IDs of the new objects by name.
+fn write_payloads(
+    ctx: &mut Context,
+    plan: &PayloadPlan,
+) -> Result<BTreeMap<String, String>, CliError> {
+    let kind = plan.kind;
+    let mut ids = BTreeMap::new();
+    for spec in &plan.create {
+        ctx.line(&format!("Creating {kind} {}", spec.name))?;
+        let created = ctx.client.post_for::<Created>(&format!("/{kind}s/create"), spec);
+        ids.insert(spec.name.clone(), created.map_err(failed_to("create", kind, &spec.name))?.id);
+    }
+    for payload in &plan.relabel {
+        ctx.line(&format!("Updating {kind} {}", payload.spec.name))?;
+        let path = format!("/{kind}s/{}/update?version={}", payload.id, payload.version.index);
+        ctx.client.post(&path, &payload.spec).map_err(failed_to(
+            "update",
+            kind,
+            &payload.spec.name,
+        ))?;
+    }
+    Ok(ids)
+}
+
+/// Adds the object, and the way to continue, to the error of a write.
+pub(super) fn failed_to(verb: &str, kind: &str, name: &str) -> impl FnOnce(CliError) -> CliError {
+    let what = format!("failed to {verb} {kind} {name}");
+    move |error| plain(format!("{what}: {error}\nRun the deploy again to complete it."))
+}

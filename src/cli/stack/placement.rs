@@ -1,0 +1,228 @@
+//! Pins services to the node that has their files.
+//!
+//! A relative bind exists only on the node where the deploy runs. Services that share local volumes
+//! must run on one node: the scheduler ensures that for a single volume, but a service whose two
+//! volumes were claimed on different nodes could never start.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cluster::Cluster;
+use super::services::ServicePlan;
+use crate::compose::diagnostic::Diagnostics;
+use crate::model::engine::container_spec::Mount;
+use crate::model::engine::service::ServiceSpec;
+use crate::model::volume::{LABEL_PINNED, is_node_local};
+
+/// The service label that records the node to which a deploy pinned the service.
+const LABEL_NODE: &str = "skep.stack.node";
+
+/// Every node has its own version of these directories, and they hold no application data.
+const SYSTEM_PATHS: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
+
+/// Adds the constraints, and returns a sentence for each pinned service.
+pub(super) fn pin(
+    services: &mut [ServicePlan],
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Vec<String> {
+    let mut pins: BTreeMap<usize, (String, String)> = BTreeMap::new();
+    for (index, service) in services.iter().enumerate() {
+        if let Some(path) = service.wanted.local_paths.first()
+            && let Some(node) = node_with_paths(service, cluster, diagnostics)
+        {
+            pins.insert(index, (node, format!("it mounts {}", path.display())));
+        }
+    }
+    for group in volume_groups(services) {
+        let pinned = group.members.iter().find_map(|index| pins.get(index)).map(|it| it.0.clone());
+        if pinned.is_none() && group.has_common_volume {
+            continue;
+        }
+        let members: Vec<&ServicePlan> = group.members.iter().map(|at| &services[*at]).collect();
+        let Some(node) = node_for_group(&members, &group, pinned, cluster) else {
+            let names: Vec<&str> = members.iter().map(|it| it.name()).collect();
+            let message = format!(
+                "{} share volumes, but no node suits them all; each node has its own copy of a volume",
+                names.join(", ")
+            );
+            members[0].wanted.origin.warning(diagnostics, message);
+            continue;
+        };
+        for index in group.members {
+            let reason = "it shares volumes with other services".to_owned();
+            pins.entry(index).or_insert((node.clone(), reason));
+        }
+    }
+    let mut notes = Vec::new();
+    for (index, service) in services.iter_mut().enumerate() {
+        let Some((node, reason)) = pins.remove(&index) else {
+            warn_if_unplaced(service, cluster, diagnostics);
+            continue;
+        };
+        let name = cluster.node_name(&node);
+        notes.push(format!("Pinning service {} to node {name}: {reason}", service.name()));
+        if cluster.node(&node).is_some_and(|it| it.spec.availability != "active") {
+            let message = format!("the service is pinned to {name}, which accepts no new tasks");
+            service.wanted.origin.warning(diagnostics, message);
+        }
+        let spec = &mut service.wanted.spec;
+        let placement = spec.task_template.placement.get_or_insert_default();
+        placement.constraints.push(format!("node.id=={node}"));
+        spec.labels.insert(LABEL_NODE.to_owned(), node);
+    }
+    notes
+}
+
+fn mounts(spec: &ServiceSpec) -> &[Mount] {
+    spec.task_template.container_spec.as_ref().map_or(&[], |container| &container.mounts)
+}
+
+fn driver_option<'a>(mount: &'a Mount, key: &str) -> Option<&'a String> {
+    mount.volume_options.as_ref()?.driver_config.as_ref()?.options.get(key)
+}
+
+/// The node of an earlier pin, unless it has left the cluster.
+fn earlier_pin<'a>(service: &'a ServicePlan, cluster: &Cluster) -> Option<&'a String> {
+    let node = service.current.as_ref()?.spec.labels.get(LABEL_NODE)?;
+    Some(node).filter(|node| cluster.node(node).is_some() && service.eligible_nodes.contains(node))
+}
+
+/// A deploy from another manager must not move a service away from its data.
+fn node_with_paths(
+    service: &ServicePlan,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Option<String> {
+    let (origin, paths) = (&service.wanted.origin, &service.wanted.local_paths);
+    if let Some(node) = earlier_pin(service, cluster).filter(|it| **it != cluster.local_node) {
+        let current = service.current.iter().flat_map(|current| mounts(&current.spec));
+        let sources: Vec<&String> =
+            current.map(|mount| driver_option(mount, "device").unwrap_or(&mount.source)).collect();
+        if let Some(path) = paths.iter().find(|path| !sources.iter().any(|it| **path == **it)) {
+            let (name, node, path) = (service.name(), cluster.node_name(node), path.display());
+            let message = format!(
+                "the service has its files on {node}, but {path} is on this node: deploy on {node}, \
+                 or copy the files here and run 'skep service rm {name}' first"
+            );
+            origin.error(diagnostics, message);
+        }
+        return Some(node.clone());
+    }
+    if service.eligible_nodes.contains(&cluster.local_node) {
+        return Some(cluster.local_node.clone());
+    }
+    let message = format!(
+        "the constraints exclude this node, so the service mounts {} of another node",
+        paths.first()?.display()
+    );
+    origin.warning(diagnostics, message);
+    None
+}
+
+/// Services that are connected through shared volumes.
+struct Group {
+    members: Vec<usize>,
+    volumes: BTreeSet<String>,
+    /// All members mount one volume, so its claim already keeps them together.
+    has_common_volume: bool,
+}
+
+/// The volumes that keep a service on one node.
+fn pinning_volumes(spec: &ServiceSpec) -> BTreeSet<String> {
+    let replicas = spec.mode.replicated.as_ref().and_then(|mode| mode.replicas);
+    let completions = spec.mode.replicated_job.as_ref().and_then(|job| job.total_completions);
+    let is_single = replicas.or(completions).is_some_and(|count| count <= 1);
+    let pins = |mount: &&Mount| {
+        let options = mount.volume_options.clone().unwrap_or_default();
+        mount.r#type == "volume"
+            && !mount.source.contains("{{")
+            && options.labels.get(LABEL_PINNED).is_none_or(|it| it != "false")
+            && is_node_local(&options.driver_config.unwrap_or_default().options)
+    };
+    let mounts = mounts(spec).iter().filter(|_| is_single);
+    mounts.filter(pins).map(|mount| mount.source.clone()).collect()
+}
+
+/// The groups with at least two services.
+fn volume_groups(services: &[ServicePlan]) -> Vec<Group> {
+    let volumes: Vec<_> = services.iter().map(|it| pinning_volumes(&it.wanted.spec)).collect();
+    let mut groups: Vec<Group> = Vec::new();
+    for (index, own) in volumes.iter().enumerate().filter(|(_, own)| !own.is_empty()) {
+        let mut group =
+            Group { members: vec![index], volumes: own.clone(), has_common_volume: true };
+        for other in groups.extract_if(.., |other| !other.volumes.is_disjoint(own)) {
+            group.members.extend(other.members);
+            group.volumes.extend(other.volumes);
+        }
+        group.members.sort_unstable();
+        let is_common = |name| group.members.iter().all(|at| volumes[*at].contains(name));
+        group.has_common_volume = own.iter().any(is_common);
+        groups.push(group);
+    }
+    groups.retain(|group| group.members.len() > 1);
+    groups
+}
+
+/// The node that has the group's data, or any node for a new group. `None` if the data or the
+/// constraints put the members on different nodes.
+fn node_for_group(
+    members: &[&ServicePlan],
+    group: &Group,
+    pinned: Option<String>,
+    cluster: &Cluster,
+) -> Option<String> {
+    let copies = || cluster.volumes.iter().filter(|copy| group.volumes.contains(&copy.name));
+    // For each volume, its claimed copies, or else all its copies.
+    let is_claimed = |name: &str| copies().any(|copy| copy.name == name && copy.claimed);
+    let has_data = |node: &str| {
+        copies().all(|copy| {
+            let mut here = copies().filter(|it| it.name == copy.name && it.node_id == node);
+            here.any(|it| it.claimed || !is_claimed(&it.name))
+        })
+    };
+    let suits = |node: &String| {
+        has_data(node) && members.iter().all(|member| member.eligible_nodes.contains(node))
+    };
+    if pinned.is_some() {
+        return pinned.filter(suits);
+    }
+    let earlier = members.iter().filter_map(|member| earlier_pin(member, cluster));
+    let is_usable = |id: &&String| {
+        cluster
+            .node(id)
+            .is_some_and(|it| it.spec.availability == "active" && it.status.state == "ready")
+    };
+    let all = || std::iter::once(&cluster.local_node).chain(cluster.nodes.iter().map(|it| &it.id));
+    earlier.chain(all().filter(is_usable)).chain(all()).find(|node| suits(node)).cloned()
+}
+
+/// Warns of a service that can run nowhere, or that can move away from the data it writes.
+fn warn_if_unplaced(service: &ServicePlan, cluster: &Cluster, diagnostics: &mut Diagnostics) {
+    let (spec, origin) = (&service.wanted.spec, &service.wanted.origin);
+    if service.eligible_nodes.is_empty() {
+        origin.warning(diagnostics, "no node satisfies the constraints, so the service will wait");
+    }
+    let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
+    let is_unconstrained = service.eligible_nodes.len() == cluster.nodes.len();
+    if is_global || !is_unconstrained || cluster.nodes.len() < 2 {
+        return;
+    }
+    let holds_data = |mount: &&Mount| {
+        let source = std::path::Path::new(&mount.source);
+        let is_system = SYSTEM_PATHS.iter().any(|path| source.starts_with(path));
+        let is_shared = service.wanted.shared_binds;
+        mount.r#type == "bind" && !mount.read_only && !is_system && !is_shared
+    };
+    for mount in mounts(spec).iter().filter(holds_data) {
+        let message = format!(
+            "the service writes to {} on whichever node runs it, and leaves that data behind when \
+             it moves: use a named volume, or add a constraint under deploy.placement",
+            mount.source
+        );
+        origin.warning(diagnostics, message);
+    }
+}
+
+#[cfg(test)]
+#[path = "placement_tests.rs"]
+mod tests;

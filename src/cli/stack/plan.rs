@@ -1,0 +1,148 @@
+//! Compares a stack with the cluster and lists the changes. Planning writes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cluster::{Cluster, stack_of};
+use super::payloads::PayloadPlan;
+use super::progress::{self, Snapshot};
+use super::remove::Removal;
+use super::services::{Planner, ServicePlan};
+use super::{load, order, placement, resources};
+use crate::cli::CliError;
+use crate::cli::args::stack::Deploy;
+use crate::cli::context::Context;
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::Stack;
+use crate::model::engine::network::NetworkCreate;
+use crate::model::engine::service::{Service, ServiceSpec};
+
+/// The changes of one deploy, in the order in which they are applied.
+pub(super) struct Plan {
+    pub stack: String,
+    /// What the user should know of the changes.
+    pub notes: Vec<String>,
+    /// The services that `--prune` removes.
+    pub prune: Vec<Removal>,
+    pub networks: Vec<NetworkCreate>,
+    pub secrets: PayloadPlan,
+    pub configs: PayloadPlan,
+    /// Each service follows those that it waits for.
+    pub services: Vec<ServicePlan>,
+    /// Old versions of secrets and configs that not even a rollback needs.
+    pub obsolete: Vec<Removal>,
+}
+
+impl Plan {
+    /// Prints warnings, and fails with all errors that the cluster would report.
+    pub(super) fn new(ctx: &mut Context, stack: Stack, args: &Deploy) -> Result<Self, CliError> {
+        let cluster = Cluster::fetch(&ctx.client)?;
+        let mut diagnostics = Diagnostics::default();
+        let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
+        resources::check_external_volumes(&ctx.client, &stack, &cluster, &mut diagnostics)?;
+        let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
+        let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
+        let in_file: BTreeSet<String> =
+            stack.services.iter().map(|it| it.spec.name.clone()).collect();
+        let is_orphan = |it: &Service| {
+            stack_of(&it.spec.labels) == Some(&stack.name) && !in_file.contains(&it.spec.name)
+        };
+        let (pruned, kept): (Vec<&Service>, Vec<&Service>) =
+            cluster.services.iter().partition(|it| args.prune && is_orphan(it));
+        let mut planner = Planner {
+            cluster: &cluster,
+            secrets: &secrets,
+            configs: &configs,
+            resolve_image: args.resolve_image,
+            with_registry_auth: args.with_registry_auth,
+            lookups: BTreeMap::new(),
+        };
+        let mut services = Vec::new();
+        for wanted in stack.services {
+            services.extend(planner.plan(ctx, wanted, &mut diagnostics)?);
+        }
+        let mut notes = placement::pin(&mut services, &cluster, &mut diagnostics);
+        order::check_ports(&mut services, &kept, &mut diagnostics);
+        let mut services = order::sort(services, &mut diagnostics);
+        load::report(diagnostics)?;
+        add_restarts(&mut services, &Snapshot::fetch(&ctx.client, &stack.name)?);
+        notes.extend(kept.iter().filter(|it| is_orphan(it)).map(|it| {
+            format!(
+                "Keeping service {}, which is not in the file: --prune removes it",
+                it.spec.name
+            )
+        }));
+        let mut obsolete = Vec::new();
+        if args.prune || services.iter().any(ServicePlan::needs_write) {
+            let used = used_payloads(&services, &kept);
+            obsolete = [secrets.obsolete(&used), configs.obsolete(&used)].concat();
+        }
+        let prune = pruned.into_iter().map(Removal::of_service).collect();
+        Ok(Self { stack: stack.name, notes, prune, networks, secrets, configs, services, obsolete })
+    }
+
+    /// The output of `--dry-run`.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let remove = |it: &Removal| format!("Would remove {} {}", it.kind, it.name);
+        let mut lines: Vec<String> = self.prune.iter().map(remove).collect();
+        lines.extend(self.networks.iter().map(|it| format!("Would create network {}", it.name)));
+        for PayloadPlan { kind, create, relabel, .. } in [&self.secrets, &self.configs] {
+            lines.extend(create.iter().map(|it| format!("Would create {kind} {}", it.name)));
+            lines.extend(
+                relabel.iter().map(|it| format!("Would update {kind} {}: Labels", it.spec.name)),
+            );
+        }
+        for service in &self.services {
+            let (name, fields) = (service.name(), service.changed_fields());
+            lines.push(match service.current {
+                None => format!("Would create service {name}"),
+                Some(_) if service.retry => format!("Would retry service {name}"),
+                Some(_) if fields.is_empty() => format!("Service {name} is up to date"),
+                Some(_) => format!("Would update service {name}: {}", fields.join(", ")),
+            });
+        }
+        lines.extend(self.obsolete.iter().map(remove));
+        lines
+    }
+}
+
+/// Restarts services for reasons other than their own spec: a failed rollout, or a dependency with
+/// `restart: true` that gets new tasks.
+fn add_restarts(services: &mut [ServicePlan], snapshot: &Snapshot) {
+    let mut replaced = BTreeSet::new();
+    for service in services {
+        let Some(current) = &service.current else { continue };
+        let dependencies = service.wanted.depends_on.iter();
+        let mut restart =
+            dependencies.filter(|it| it.restart).any(|it| replaced.contains(&it.service));
+        if !service.needs_write() {
+            let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
+            let has_given_up = progress::has_given_up(current, snapshot);
+            service.retry = is_paused || has_given_up;
+            restart |= has_given_up && !is_paused;
+        }
+        let (template, old) = (&mut service.wanted.spec.task_template, &current.spec.task_template);
+        if restart && template == old {
+            template.force_update = template.force_update.wrapping_add(1);
+        }
+        if template != old {
+            replaced.insert(service.wanted.spec.name.clone());
+        }
+    }
+}
+
+/// The IDs of the secrets and configs in any current or previous spec after the deploy.
+fn used_payloads<'a>(planned: &'a [ServicePlan], kept: &[&'a Service]) -> BTreeSet<&'a str> {
+    let is_changed =
+        |name: &str| planned.iter().any(|it| it.name() == name && !it.changed_fields().is_empty());
+    let mut specs: Vec<&ServiceSpec> = planned.iter().map(|it| &it.wanted.spec).collect();
+    for service in kept {
+        specs.push(&service.spec);
+        specs.extend(service.previous_spec.iter().filter(|_| !is_changed(&service.spec.name)));
+    }
+    let containers = specs.into_iter().flat_map(|spec| &spec.task_template.container_spec);
+    let ids = containers.flat_map(|container| {
+        let secrets = container.secrets.iter().map(|it| it.secret_id.as_str());
+        secrets.chain(container.configs.iter().map(|it| it.config_id.as_str()))
+    });
+    ids.collect()
+}

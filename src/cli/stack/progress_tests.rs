@@ -1,0 +1,91 @@
+//! When a service counts as converged or failed.
+
+use super::*;
+use crate::model::engine::service::{ReplicatedService, UpdateStatus};
+use crate::model::engine::task::RestartPolicy;
+
+/// Feeds a written service with one replica the snapshots `SECOND: TASK…`, where a task is
+/// `ID=STATE[=ERROR]` and `update=STATE` sets the update status. Returns the outcome after each.
+fn outcomes(restart: &str, snapshots: &[&str]) -> Vec<String> {
+    let mut service = Service::default();
+    service.spec.name = "web".to_owned();
+    service.spec.mode.replicated = Some(ReplicatedService { replicas: Some(1) });
+    let policy = RestartPolicy { condition: restart.to_owned(), ..RestartPolicy::default() };
+    service.spec.task_template.restart_policy = Some(policy);
+    let mut progress = Progress::new(true, None, &Snapshot::default());
+    let mut step = |text: &&str| {
+        let (second, words) = text.split_once(": ").unwrap();
+        let mut snapshot = Snapshot::default();
+        for word in words.split(' ') {
+            let mut parts = word.split('=').map(str::to_owned);
+            let (id, state) = (parts.next().unwrap(), parts.next().unwrap());
+            let detail = parts.next().unwrap_or_default();
+            if id == "update" {
+                let status = UpdateStatus { state, message: detail, ..UpdateStatus::default() };
+                service.update_status = Some(status);
+                continue;
+            }
+            let mut task = Task { id, slot: 1, ..Task::default() };
+            (task.status.state, task.status.err) = (state, detail);
+            snapshot.tasks.push(task);
+        }
+        progress.step(second.parse::<u64>().unwrap() * 1_000, &service, &snapshot);
+        match (&progress.failure, progress.converged) {
+            (Some(failure), _) => failure.clone(),
+            (None, true) => "converged".to_owned(),
+            (None, false) if progress.satisfies(Condition::Healthy) => "healthy".to_owned(),
+            (None, false) if progress.satisfies(Condition::Started) => "started".to_owned(),
+            (None, false) => "waiting".to_owned(),
+        }
+    };
+    snapshots.iter().map(&mut step).collect()
+}
+
+#[test]
+fn a_service_converges_or_fails_with_the_cause() {
+    let cases: [(&str, &[&str], &[&str]); 9] = [
+        (
+            "any",
+            &[
+                "0: a=preparing",
+                "60: a=starting",
+                "61: a=running",
+                "65: a=running",
+                "66: a=running",
+            ],
+            &["waiting", "started", "healthy", "healthy", "converged"],
+        ),
+        // A replaced task starts the stable period again.
+        (
+            "any",
+            &["0: a=running", "4: a=failed=boom b=running", "6: b=running", "9: b=running"],
+            &["healthy", "healthy", "healthy", "converged"],
+        ),
+        (
+            "any",
+            &["0: a=ready", "5: a=failed=boom b=ready", "10: c=ready", "15: c=failed=bang d=ready"],
+            &["waiting", "waiting", "waiting", "task web.1 failed: bang (3 attempts)"],
+        ),
+        (
+            "any",
+            &["0: a=pending=full", "14: a=pending=full", "15: a=pending=full"],
+            &["waiting", "waiting", "task web.1 is pending: full"],
+        ),
+        (
+            "none",
+            &["0: a=failed=boom", "1: a=failed=boom"],
+            &["waiting", "task web.1 failed: boom"],
+        ),
+        ("on-failure", &["0: a=complete"], &["converged"]),
+        ("any", &["0: a=complete b=ready"], &["waiting"]),
+        (
+            "any",
+            &["0: a=running update=updating", "9: a=running", "10: a=running update=completed"],
+            &["healthy", "healthy", "converged"],
+        ),
+        ("any", &["0: a=running update=rollback_completed=undone"], &["undone"]),
+    ];
+    for (restart, snapshots, expected) in cases {
+        assert_eq!(outcomes(restart, snapshots), expected, "{snapshots:?}");
+    }
+}

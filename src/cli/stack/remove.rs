@@ -1,0 +1,95 @@
+//! `stack rm`. Volumes are never removed.
+
+use std::time::Duration;
+
+use super::cluster;
+use crate::cli::CliError;
+use crate::cli::args::stack::Rm;
+use crate::cli::client::Client;
+use crate::cli::context::Context;
+use crate::cli::error::plain;
+use crate::model::engine::network::NetworkResource;
+use crate::model::engine::node::Node;
+use crate::model::engine::payload::Payload;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+
+const POLL: Duration = Duration::from_millis(100);
+
+/// An object to remove.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Removal {
+    /// `service`, `secret`, `config` or `network`.
+    pub kind: &'static str,
+    pub name: String,
+    pub id: String,
+}
+
+impl Removal {
+    pub(super) fn of_service(service: &Service) -> Self {
+        Self { kind: "service", name: service.spec.name.clone(), id: service.id.clone() }
+    }
+
+    /// Announces and removes the object. It may already be gone.
+    pub(super) fn apply(&self, ctx: &mut Context) -> Result<(), CliError> {
+        let Self { kind, name, id } = self;
+        ctx.line(&format!("Removing {kind} {name}"))?;
+        match ctx.client.delete(&format!("/{kind}s/{id}")) {
+            Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => {
+                Err(plain(format!("Failed to remove {kind} {name}: {error}")))
+            }
+            Err(error) if !error.is_not_found() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}
+
+pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
+    let mut incomplete = Vec::new();
+    for stack in &args.stacks {
+        let removals = objects(&ctx.client, stack)?;
+        if removals.is_empty() {
+            ctx.error(&format!("Nothing found in stack: {stack}"))?;
+        }
+        let mut failed = false;
+        for removal in removals {
+            if let Err(error) = removal.apply(ctx) {
+                ctx.error(&error.to_string())?;
+                failed = true;
+            }
+        }
+        if failed {
+            incomplete.push(format!("failed to remove some resources from stack: {stack}"));
+        } else if args.detach == Some(false) {
+            ctx.flush()?;
+            while has_tasks(&ctx.client, stack)? {
+                std::thread::sleep(POLL);
+            }
+        }
+    }
+    if incomplete.is_empty() { Ok(()) } else { Err(plain(incomplete.join("\n"))) }
+}
+
+/// The stack's objects, users first.
+fn objects(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
+    let services: Vec<Service> = cluster::list(client, "/services", stack)?;
+    let mut groups = vec![services.iter().map(Removal::of_service).collect::<Vec<_>>()];
+    for kind in ["secret", "config"] {
+        let payloads: Vec<Payload> = cluster::list(client, &format!("/{kind}s"), stack)?;
+        let removal = |it: Payload| Removal { kind, name: it.spec.name, id: it.id };
+        groups.push(payloads.into_iter().map(removal).collect());
+    }
+    let networks: Vec<NetworkResource> = cluster::list(client, "/networks", stack)?;
+    let removal = |it: NetworkResource| Removal { kind: "network", name: it.name, id: it.id };
+    groups.push(networks.into_iter().map(removal).collect());
+    groups.iter_mut().for_each(|group| group.sort_by(|a, b| a.name.cmp(&b.name)));
+    Ok(groups.concat())
+}
+
+/// Whether a task of the stack is still stopping. A node that is down would never report that.
+fn has_tasks(client: &Client, stack: &str) -> Result<bool, CliError> {
+    let tasks: Vec<Task> = cluster::list(client, "/tasks", stack)?;
+    let nodes: Vec<Node> = client.get("/nodes")?;
+    let is_up = |id: &str| nodes.iter().any(|node| node.id == id && node.status.state != "down");
+    Ok(tasks.iter().any(|task| is_up(&task.node_id) && !super::progress::has_ended(task)))
+}

@@ -1,0 +1,109 @@
+//! Checks a stack's networks and external volumes against the cluster.
+
+use super::cluster::{Cluster, stack_of};
+use crate::cli::CliError;
+use crate::cli::client::{Client, encode};
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::{Network, Stack};
+use crate::model::engine::network::{Ipam, NetworkCreate, NetworkResource};
+use crate::model::network::Subnet;
+
+/// Returns the networks to create.
+pub(super) fn plan_networks(
+    stack: &Stack,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Vec<NetworkCreate> {
+    let mut create: Vec<NetworkCreate> = Vec::new();
+    for network in &stack.networks {
+        let Network { origin, request, .. } = network;
+        let name = &request.name;
+        if let Some(existing) = cluster.network(name) {
+            compare(network, existing, diagnostics);
+        } else if network.external {
+            let message = format!(
+                "the external network {name:?} does not exist: create it with \
+                 'skep network create {name}'"
+            );
+            origin.error(diagnostics, message);
+        } else if create.iter().all(|planned| planned.name != *name) {
+            let existing = cluster.networks.iter().map(|it| (&it.name, subnet(Some(&it.ipam))));
+            let planned = create.iter().map(|it| (&it.name, subnet(it.ipam.as_ref())));
+            let wanted = subnet(request.ipam.as_ref());
+            let overlaps =
+                |other: Option<Subnet>| wanted.zip(other).is_some_and(|(a, b)| a.overlaps(b));
+            if let Some((other, _)) = existing.chain(planned).find(|(_, it)| overlaps(*it)) {
+                let message = format!("the subnet overlaps network {other}: change or remove it");
+                origin.error(diagnostics, message);
+            }
+            create.push(request.clone());
+        }
+    }
+    // A network without a subnet must not take the addresses that another one names.
+    create.sort_by_key(|request| request.ipam.is_none());
+    create
+}
+
+fn subnet(ipam: Option<&Ipam>) -> Option<Subnet> {
+    ipam?.config.first()?.subnet.parse().ok()
+}
+
+/// A network cannot be changed, so a difference is reported.
+fn compare(network: &Network, existing: &NetworkResource, diagnostics: &mut Diagnostics) {
+    let Network { origin, request, external } = network;
+    if *external {
+        return;
+    }
+    let name = &request.name;
+    let pool = request.ipam.as_ref().and_then(|ipam| ipam.config.first());
+    let differs = |wanted: &str, current: &str| !wanted.is_empty() && wanted != current;
+    let other_pool = pool.zip(existing.ipam.config.first()).is_some_and(|(wanted, current)| {
+        differs(&wanted.subnet, &current.subnet)
+            || differs(&wanted.gateway, &current.gateway)
+            || differs(&wanted.ip_range, &current.ip_range)
+    });
+    if other_pool || request.internal != existing.internal {
+        let setting = if other_pool { "addresses" } else { "`internal` setting" };
+        let message = format!(
+            "network {name} exists, and its {setting} cannot change: give the network a new name, \
+             or remove the stack first (its volumes are kept)"
+        );
+        origin.error(diagnostics, message);
+    } else if stack_of(&existing.labels) != stack_of(&request.labels) {
+        let message = format!(
+            "network {name} exists outside this stack and is used as it is: set external: true"
+        );
+        origin.warning(diagnostics, message);
+    } else if existing.labels != request.labels || existing.attachable != request.attachable {
+        let message =
+            format!("network {name} keeps its labels and `attachable` until it is removed");
+        origin.warning(diagnostics, message);
+    }
+}
+
+/// A node would create a missing volume, and the service would start without its data.
+pub(super) fn check_external_volumes(
+    client: &Client,
+    stack: &Stack,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Result<(), CliError> {
+    for (name, origin) in &stack.external_volumes {
+        if name.contains("{{") || cluster.volumes.iter().any(|volume| volume.name == *name) {
+            continue;
+        }
+        // The cluster's list may lack a volume that was just created.
+        match client.get_text(&format!("/volumes/{}", encode(name))) {
+            Ok(_) => {}
+            Err(error) if error.is_not_found() => {
+                let message = format!(
+                    "no node has the external volume {name:?}: create it with \
+                     'skep volume create {name}'"
+                );
+                origin.error(diagnostics, message);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

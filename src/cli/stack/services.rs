@@ -1,0 +1,184 @@
+//! Plans each service: resolves its image and references, and has the daemon validate its spec.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use super::cluster::{Cluster, stack_of};
+use super::payloads::PayloadPlan;
+use crate::cli::context::Context;
+use crate::cli::query::tagged;
+use crate::cli::service::image::{self, Lookup};
+use crate::cli::{CliError, registry_auth};
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::{ResolveImage, Service as Wanted};
+use crate::model::engine::container_spec::ContainerSpec;
+use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::model::engine::task::TaskSpec;
+use crate::model::network::PREDEFINED;
+
+/// What a deploy does with one service.
+#[derive(Clone, Default)]
+pub(super) struct ServicePlan {
+    /// The service from the file. Its spec has all defaults, so it compares with the current one.
+    pub wanted: Wanted,
+    pub current: Option<Service>,
+    /// The IDs of the nodes that satisfy the file's constraints.
+    pub eligible_nodes: Vec<String>,
+    /// The `X-Registry-Auth` value for its image.
+    pub registry_auth: Option<String>,
+    /// Services that must be written first, because they give up a port that this one takes.
+    pub after: BTreeSet<String>,
+    /// The spec is written even if it is unchanged, because its last rollout failed.
+    pub retry: bool,
+}
+
+impl ServicePlan {
+    pub(super) fn name(&self) -> &str {
+        &self.wanted.spec.name
+    }
+
+    pub(super) fn needs_write(&self) -> bool {
+        self.retry || self.current.as_ref().is_none_or(|it| it.spec != self.wanted.spec)
+    }
+
+    /// The fields of the current spec that change. Their values may be confidential.
+    pub(super) fn changed_fields(&self) -> Vec<String> {
+        let json = |spec: &ServiceSpec| serde_json::to_value(spec).unwrap_or_default();
+        let mut fields = Vec::new();
+        if let Some(current) = &self.current {
+            differences(&json(&current.spec), &json(&self.wanted.spec), &mut fields);
+        }
+        fields
+    }
+}
+
+fn differences(old: &Value, new: &Value, fields: &mut Vec<String>) {
+    let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
+    for key in keys.collect::<BTreeSet<_>>() {
+        match key.as_str() {
+            _ if old[key] == new[key] => {}
+            "TaskTemplate" | "ContainerSpec" => differences(&old[key], &new[key], fields),
+            _ => fields.push(key.clone()),
+        }
+    }
+}
+
+/// The container of a spec that is being built.
+pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
+    spec.task_template.container_spec.get_or_insert_default()
+}
+
+pub(super) fn image_of(spec: &ServiceSpec) -> &str {
+    spec.task_template.container_spec.as_ref().map_or("", |container| &container.image)
+}
+
+/// Plans the services of one deploy.
+pub(super) struct Planner<'a> {
+    pub cluster: &'a Cluster,
+    pub secrets: &'a PayloadPlan,
+    pub configs: &'a PayloadPlan,
+    /// The value of `--resolve-image`.
+    pub resolve_image: Option<ResolveImage>,
+    pub with_registry_auth: bool,
+    /// The result of each registry lookup, so that an image is looked up once.
+    pub lookups: BTreeMap<String, (TaskSpec, Lookup)>,
+}
+
+impl Planner<'_> {
+    /// Returns `None` after recording an error.
+    pub(super) fn plan(
+        &mut self,
+        ctx: &mut Context,
+        mut wanted: Wanted,
+        diagnostics: &mut Diagnostics,
+    ) -> Result<Option<ServicePlan>, CliError> {
+        let current = self.cluster.service(&wanted.spec.name).cloned();
+        if let Some(current) = &current {
+            if stack_of(&current.spec.labels) != stack_of(&wanted.spec.labels) {
+                let name = &current.spec.name;
+                let message =
+                    format!("service {name} exists outside this stack: rename or remove one");
+                wanted.origin.error(diagnostics, message);
+                return Ok(None);
+            }
+            wanted.spec.task_template.force_update = current.spec.task_template.force_update;
+        }
+        let registry_auth = match self.with_registry_auth {
+            true => registry_auth::header(image_of(&wanted.spec))?,
+            false => None,
+        };
+        let lookup =
+            self.pin_image(ctx, &mut wanted, current.as_ref(), registry_auth.as_deref())?;
+        let references = container(&mut wanted.spec);
+        for secret in &mut references.secrets {
+            self.secrets.resolve(&mut secret.secret_name, &mut secret.secret_id);
+        }
+        for config in &mut references.configs {
+            self.configs.resolve(&mut config.config_name, &mut config.config_id);
+        }
+        let check = match self.check(ctx, &wanted.spec, lookup) {
+            Ok(check) => check,
+            Err(CliError::Daemon { message, .. }) => {
+                let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
+                wanted.origin.error(diagnostics, cause);
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        for warning in check.warnings {
+            wanted.origin.warning(diagnostics, warning);
+        }
+        wanted.spec = check.spec;
+        let eligible_nodes = check.nodes;
+        Ok(Some(ServicePlan { wanted, current, eligible_nodes, registry_auth, ..<_>::default() }))
+    }
+
+    fn pin_image(
+        &mut self,
+        ctx: &mut Context,
+        wanted: &mut Wanted,
+        current: Option<&Service>,
+        auth: Option<&str>,
+    ) -> Result<Lookup, CliError> {
+        let policy = self.resolve_image.or(wanted.resolve_image).unwrap_or(ResolveImage::Always);
+        let lookup = image::pin(ctx, &mut wanted.spec.task_template, false, auth)?;
+        let name = image_of(&wanted.spec).to_owned();
+        let template = &mut wanted.spec.task_template;
+        let is_same =
+            |it: &&Service| [image_of(&it.spec), tagged(image_of(&it.spec))].contains(&&*name);
+        if let Some(current) = current.filter(is_same).filter(|_| policy != ResolveImage::Always) {
+            image::pin_as(template, &current.spec.task_template);
+            return Ok(lookup);
+        }
+        if policy == ResolveImage::Never {
+            return Ok(lookup);
+        }
+        if let Some((pinned, lookup)) = self.lookups.get(&name) {
+            image::pin_as(template, pinned);
+            return Ok(*lookup);
+        }
+        let lookup = image::pin(ctx, template, true, auth)?;
+        self.lookups.insert(name, (template.clone(), lookup));
+        Ok(lookup)
+    }
+
+    /// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.
+    fn check(
+        &self,
+        ctx: &Context,
+        spec: &ServiceSpec,
+        lookup: Lookup,
+    ) -> Result<ServiceCheck, CliError> {
+        let mut request = spec.clone();
+        let exists =
+            |name: &str| PREDEFINED.contains(&name) || self.cluster.network(name).is_some();
+        request.task_template.networks.retain(|network| exists(&network.target));
+        let path = format!("/skep/services/check{}", lookup.parameter('?'));
+        let mut check: ServiceCheck = ctx.client.post_for(&path, &request)?;
+        if request.task_template.networks != spec.task_template.networks {
+            check.spec.task_template.networks.clone_from(&spec.task_template.networks);
+        }
+        Ok(check)
+    }
+}
