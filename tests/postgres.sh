@@ -9,6 +9,7 @@ top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/swarm.sh
+. tests/lib/boards.sh
 . tests/upgrade/lib.sh
 
 rounds=${ROUNDS:-100}
@@ -29,20 +30,8 @@ if [ -z "${SKEP:-}" ]; then
   SKEP=$(built_skep debug)
 fi
 
-# Each node has its own host name.
-machine_start() {
-  # shellcheck disable=SC2016 # The inner shell expands its arguments.
-  nsenter "--net=/run/netns/$swarm_ns$1" unshare --uts sh -c 'hostname "$0" && exec "$@"' "pi$1" \
-    "$swarm_binary" daemon --data-root "$swarm_dir/$1/data" --exec-root "$swarm_dir/$1/exec" \
-    >>"$swarm_dir/$1/log" 2>&1 </dev/null &
-  swarm_pids[$1]=$!
-  wait_for "the daemon of pi$1" on "$1" version
-}
-
-on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 120 "$swarm_binary" "${@:2}"; }
-
 clean_up() {
-  local status=$? n
+  local status=$?
   set +e
   if [ $status != 0 ]; then
     tail -v -n 25 "$swarm_dir"/*/log >&2
@@ -50,20 +39,15 @@ clean_up() {
     on 1 service logs --tail 10 db >&2
     say "FAILED with SEED=$seed"
   fi
-  for n in "${nodes[@]}"; do kill -0 "${swarm_pids[n]}" 2>/dev/null || (machine_start "$n"); done
-  for n in "${nodes[@]}"; do swarm_pids[n]=$(pgrep -f "daemon --data-root $swarm_dir/$n/"); done
-  swarm_stop
+  boards_stop
   exit $status
 }
 
 load_image() {
-  local root=$swarm_dir/image file n
+  local root=$swarm_dir/image n
   local programs=(/usr/bin/flock "$postgres"/bin/{postgres,initdb,psql,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
   mkdir -p "$root"/{etc,data,usr/share/{postgresql,zoneinfo}}
-  for file in /bin/busybox "${programs[@]}" $(ldd "${programs[@]}" | grep -o '[[:space:]]/[^ ]*' | sort -u); do
-    install -D "$file" "$root$file"
-  done
-  for file in sh sleep timeout; do ln -s busybox "$root/bin/$file"; done
+  install_programs "$root" "${programs[@]}"
   cp -rL "/usr/share/postgresql/$version" "$root/usr/share/postgresql"
   echo 'postgres:x:999:999::/data:/bin/sh' >"$root/etc/passwd"
   chown 999:999 "$root/data"
@@ -128,8 +112,6 @@ update() { on 1 service update -d --no-resolve-image "$@" db; }
 
 has_grown() { [ "$(wc -l <"$shared/acknowledged")" -gt "$1" ]; }
 
-are_gone() { ! ps -o stat= -p "$*" | grep -qv Z; }
-
 read_tokens() {
   PGCONNECT_TIMEOUT=2 nsenter "--net=/run/netns/${swarm_ns}b" timeout 10 "$postgres/bin/psql" \
     -h "10.9.1.$client_node" -U postgres -XqAt -c 'SELECT token FROM tokens' >"$swarm_dir/stored"
@@ -147,25 +129,10 @@ verify() {
   [ "$lost" = 0 ] || die "$lost acknowledged rows are lost"
 }
 
-# Ends everything on a node, and starts it again without its volatile state. The page cache
-# survives; tests/vm.sh covers the loss of unflushed writes.
 restart_machine() {
-  local dir=$swarm_dir/$1 pids
-  mapfile -t pids < <(
-    pgrep -f "skep (daemon|proxy|shim) .*$dir/"
-    runc --root "$dir/exec/runc" list --format json | jq '.[]?.pid | select(. > 0)'
-  )
-  ip -n "${swarm_ns}b" link del "p$1"
-  if [ ${#pids[@]} != 0 ]; then
-    machine_kill "$1" "${pids[@]}"
-    wait_for "the processes of pi$1 to exit" are_gone "${pids[@]}"
-  fi
-  awk -v dir="$dir/" 'index($2, dir) == 1 { print $2 }' /proc/mounts | tac | xargs -r umount --lazy
-  rm -rf "$dir/exec"
-  ip netns del "$swarm_ns$1"
+  power_off "$1"
   sleep "$duration"
-  machine_network "$1"
-  machine_start "$1"
+  power_on "$1"
 }
 
 # Each fault may use $node and $duration. The first argument is the task that runs before it.

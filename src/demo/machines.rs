@@ -79,7 +79,8 @@ impl Machines {
         &self.name
     }
 
-    fn run_root(&self) -> PathBuf {
+    /// The directory of the demo's volatile files.
+    pub(super) fn run_root(&self) -> PathBuf {
         Path::new("/run").join(&self.name)
     }
 

@@ -25,11 +25,29 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// The most of an answer that is read.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 
+/// The stack that the demo deploys.
+const COMPOSE_FILE: &str = r#"services:
+  web:
+    image: skep/hello
+    ports: ["8080:80"]
+    depends_on: [db]
+    deploy: {replicas: 2}
+  db:
+    image: skep/hello
+    volumes: ["data:/data"]
+    secrets: [password]
+volumes:
+  data:
+secrets:
+  password: {file: ./password.txt}
+"#;
+
 /// Walks through a swarm's life on machines that are in none.
 pub(super) fn walk(machines: &Machines) -> Result<()> {
     let walk = Walk { machines };
     walk.form()?;
     walk.serve()?;
+    walk.deploy_a_stack()?;
     walk.lose_a_node()?;
     walk.lose_the_leader()?;
     walk.leave_running()
@@ -76,6 +94,31 @@ impl Walk<'_> {
         say("\n# More of them.\n")?;
         self.run(1, &["service", "scale", "website=5"])?;
         self.run(1, &["service", "ps", "website"])
+    }
+
+    fn deploy_a_stack(&self) -> Result<()> {
+        let directory = self.machines.run_root();
+        let write = |name: &str, text: &str| {
+            let path = directory.join(name);
+            std::fs::write(&path, text).map_err(failed(format!("write {}", path.display())))
+        };
+        write("compose.yaml", COMPOSE_FILE)?;
+        write("password.txt", "first")?;
+        let file = directory.join("compose.yaml").display().to_string();
+        say(&format!(
+            "\n# An application from a Compose file.\n\npi-1$ cat {file}\n{COMPOSE_FILE}"
+        ))?;
+        self.run(1, &["stack", "deploy", "-c", &file, "shop"])?;
+        self.until("the stack runs", || {
+            let replicas =
+                self.ask(1, &["stack", "services", "--format", "{{.Replicas}}", "shop"])?;
+            Ok(replicas == "1/1\n2/2")
+        })?;
+        self.run(1, &["stack", "ps", "shop"])?;
+        say("\n# password.txt changes. The next deploy restarts only the service that uses it.\n")?;
+        write("password.txt", "second")?;
+        self.run(1, &["stack", "deploy", "-c", &file, "shop"])?;
+        self.run(1, &["stack", "rm", "shop"])
     }
 
     fn lose_a_container(&self) -> Result<()> {

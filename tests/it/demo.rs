@@ -36,6 +36,8 @@ fn the_demo_walks_to_its_end_and_is_removed() {
         "This node joined a swarm as a worker.",
         "http://10.9.0.3/ says: Hello from ",
         "converged",
+        "Creating secret shop_password.v2\nUpdating service shop_db",
+        "Service shop_web is up to date",
         "is seen as down after",
         "(taken after ",
         "The machines are running.",
