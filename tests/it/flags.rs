@@ -64,6 +64,10 @@ fn the_options_of_docker_run_are_set_shown_and_removed() {
          --security-opt seccomp:unconfined --security-opt no-new-privileges --device-cgroup-rule",
         &["c 60:* r", "--env-file", env.to_str().unwrap(), "busybox:1", "sh", "-c", script],
     );
+    std::fs::write(&env, "A='b'").unwrap();
+    let create = ["service", "create", "-d", "--replicas", "0", "--env-file"];
+    let said = node.skep(&[&create[..], &[env.to_str().unwrap(), "skep/hello"]].concat());
+    assert!(said.code == 0 && said.err.contains("\"A\" includes its quotes"), "{said:?}");
     let wait_for = |line: &str| {
         node.wait(line, || run("service logs --raw all", &[]).contains(line).then_some(()));
     };

@@ -26,9 +26,11 @@ pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     let (detach, quiet, resolve) = (args.detach, args.quiet, !args.no_resolve_image);
     let (secrets, configs) = (args.secret.clone(), args.config.clone());
     let with_auth = args.with_registry_auth;
+    let env_flags = args.env.clone();
     let mut spec = spec(args)?;
     port_count(&spec)?;
     let container = spec.task_template.container_spec.get_or_insert_default();
+    update::warn(ctx, &environment::warnings(&container.env, &env_flags))?;
     payloads::change(ctx, &mut container.secrets, &[], &secrets)?;
     payloads::change(ctx, &mut container.configs, &[], &configs)?;
     let auth = if with_auth { requested_header(ctx, &container.image)? } else { None };

@@ -30,6 +30,26 @@ pub fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, CliErro
     Ok(last)
 }
 
+/// Warns about the values from files that a shell would read differently. `variables` is the
+/// result of [`merged`]. Values can be secret, so a warning does not show them.
+pub fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
+    let from_files = variables.iter().filter(|it| flags.iter().all(|flag| name(flag) != name(it)));
+    let warning = |(name, value): (&str, &str)| {
+        let is_quoted = |quote| value.strip_prefix(quote).is_some_and(|it| it.ends_with(quote));
+        let part = if is_quoted('"') || is_quoted('\'') {
+            "its quotes"
+        } else if value.contains(" #") {
+            "the text after '#'"
+        } else if value.ends_with(is_blank) {
+            "its trailing whitespace"
+        } else {
+            return None;
+        };
+        Some(format!("--env-file takes values literally: the value of {name:?} includes {part}"))
+    };
+    from_files.filter_map(|variable| warning(variable.split_once('=')?)).collect()
+}
+
 /// Puts a variable in the place of that of its name, or at the end.
 pub fn put(variables: &mut Vec<String>, new: String) {
     let name = name(&new).to_owned();
@@ -112,6 +132,25 @@ mod tests {
         ] {
             let cause = format!("poorly formatted environment: {why}; write NAME=VALUE");
             assert_eq!(lines(text, own), Err(Problem::at(2, cause)));
+        }
+    }
+
+    #[test]
+    fn shell_syntax_in_a_value_gets_a_warning() {
+        for (variable, part) in [
+            ("A=\"b\"", Some("its quotes")),
+            ("A=''", Some("its quotes")),
+            ("A=b # c", Some("the text after '#'")),
+            ("A=b ", Some("its trailing whitespace")),
+            ("A=say \"b\"", None),
+            ("A=#b c#", None),
+            ("A='", None),
+        ] {
+            let variables = [variable.to_owned()];
+            let start = "--env-file takes values literally: the value of \"A\" includes";
+            let expected = Vec::from_iter(part.map(|part| format!("{start} {part}")));
+            assert_eq!(warnings(&variables, &[]), expected);
+            assert_eq!(warnings(&variables, &variables), [""; 0], "a flag needs no warning");
         }
     }
 

@@ -6,7 +6,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
 use nix::libc;
+use nix::sys::stat::{Mode, fchmod};
 use serde_json::{Value, json};
 
 use super::error::{Doing, RuntimeError};
@@ -188,6 +190,23 @@ fn user_mount(
             Ok(BindMount { target, kind: "tmpfs", source, options, propagation })
         }
     }
+}
+
+/// Gives each existing mount point of a tmpfs the requested mode. Older versions of runc copy the
+/// mount point's mode to the tmpfs and thereby override the mount option.
+pub(super) fn set_tmpfs_modes(mounts: &[Mount], root: &RootDir) -> Result<(), RuntimeError> {
+    for mount in mounts {
+        let MountKind::Tmpfs { mode, .. } = mount.kind else { continue };
+        let option = mount.tmpfs_options.iter().rev().find_map(|it| it.strip_prefix("mode="));
+        let option = option.and_then(|text| u32::from_str_radix(text, 8).ok());
+        let target = Path::new(&mount.target);
+        if let Some(mode) = option.or((mode != 0).then_some(mode))
+            && let Ok(dir) = root.open_at(target, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
+        {
+            fchmod(&dir, Mode::from_bits_truncate(mode)).doing("set the mode of", target)?;
+        }
+    }
+    Ok(())
 }
 
 /// How a bind mount may be used. Recursively read-only, as Docker since 25, where the kernel can:

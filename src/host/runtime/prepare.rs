@@ -71,6 +71,7 @@ impl Runtime {
         for fill in &fills {
             self.volumes.fill(&fill.volume, &dir, &fill.target)?;
         }
+        mounts::set_tmpfs_modes(&inputs.container.mounts, &dir)?;
         hit(Point::ContainerFilled);
         self.write_bundle(task, inputs, &places, &dir, &mut mounts)?;
         hit(Point::ContainerBundled);

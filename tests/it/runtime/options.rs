@@ -1,7 +1,7 @@
 //! The options of `docker run`, observed from inside containers. The scripts only read the host.
 
 use std::collections::BTreeMap;
-use std::process::Command;
+use std::process::{Child, Command};
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
@@ -101,11 +101,22 @@ fn tmpfs_options_open_stdin_and_device_directories() {
     };
     inputs.container.devices = vec![device("", "/dev/all/"), device("by-id", "/dev/link")];
     inputs.container.mounts[0].tmpfs_options = strings(&["exec", "uid=33", "mode=750"]);
+    std::fs::create_dir(world.image().join("t")).unwrap();
     inputs.container.open_stdin = true;
     assert_eq!(
         world.output(task(2), &inputs).replace("Terminated\n", ""),
         "exec 0\n33 750\nstdin 143\n/dev/all/bus/001/zero\n/dev/all/by-id\n/dev/link\n"
     );
+}
+
+/// A process outside any container, which must outlive them.
+struct Bystander(Child);
+
+impl Drop for Bystander {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
 }
 
 #[test]
@@ -115,7 +126,7 @@ fn in_the_hosts_pid_namespace_all_processes_of_a_task_end_with_it() {
     let seconds = format!("1000.{}", std::process::id());
     let sleep = format!("sleep {seconds}");
     let count = || processes().iter().filter(|(_, args)| args.trim() == sleep).count();
-    let mut bystander = Command::new("sleep").arg(&seconds).spawn().unwrap();
+    let mut bystander = Bystander(Command::new("sleep").arg(&seconds).spawn().unwrap());
     let check = format!("grep -q 'CapEff:.{}' /proc/self/status", all_capabilities());
     for (n, ending) in (1..).zip(["stop", "stop with init", "kill", "shim dies"]) {
         let mut inputs = world.shell(&format!("(setsid {sleep} &); exec {sleep}"));
@@ -147,7 +158,5 @@ fn in_the_hosts_pid_namespace_all_processes_of_a_task_end_with_it() {
         world.wait(task(n));
         assert_eq!(count(), 1, "{ending}");
     }
-    assert_eq!(bystander.try_wait().unwrap(), None);
-    bystander.kill().unwrap();
-    bystander.wait().unwrap();
+    assert_eq!(bystander.0.try_wait().unwrap(), None);
 }
