@@ -30,6 +30,7 @@ pub static PAGES: &[Page] = &[
     page!("services"),
     page!("compose"),
     page!("stacks"),
+    page!("secrets"),
     page!("storage"),
     page!("networking"),
     page!("security"),

@@ -370,7 +370,8 @@ mod tests {
         let kinds = fields.filter_map(|field| field.split_once(':'));
         for (_, kind) in kinds {
             let kind = kind.trim_start_matches(['*', '[', ']', '{', '}']);
-            let simple = ["text", "number", "truth", "time", "span", "@", "Empty"].contains(&kind);
+            let simple =
+                ["text", "number", "truth", "time", "span", "bytes", "@", "Empty"].contains(&kind);
             let known = TYPES.lines().any(|line| line.split(' ').next() == Some(kind));
             assert!(simple || known, "{kind}");
         }

@@ -145,8 +145,8 @@ const TYPED: &[(&[&str], &str)] = &[
         "skep: 'skep compose' is a command of Docker that skep does not have yet",
     ),
     (
-        &["secret", "--help"],
-        "skep: 'skep secret' is a command of Docker that skep does not have yet",
+        &["plugin", "--help"],
+        "skep: 'skep plugin' is a command of Docker that skep does not have yet",
     ),
     (&["swarm", "unlock-key", "x"], "\"skep swarm unlock-key\" accepts no arguments."),
     (&["srevice"], "skep: unknown command: skep srevice"),

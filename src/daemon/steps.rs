@@ -361,7 +361,10 @@ impl Steps {
             let auth = credentials.map(|it| RegistryAuth::decode(&it.data)).transpose();
             let auth =
                 auth.map_err(|err| Failed::host(format!("unreadable credentials: {err}")))?;
-            let image = self.images.pull_for_task(&reference, auth, unwanted)?;
+            let has_credentials = auth.is_some();
+            let image = self.images.pull_for_task(&reference, auth, unwanted);
+            let image =
+                image.map_err(|error| Failed::pulling(error, &reference, has_credentials))?;
             Ok(Arc::new(self.images.lease(image.id)?))
         });
         pulled.map_err(|failed| {
@@ -408,6 +411,23 @@ fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> Result<T, Failed> {
 }
 
 impl Failed {
+    /// Adds the remedy to a pull error that the registry's access control caused.
+    fn pulling(error: ImageError, image: &Reference, has_credentials: bool) -> Self {
+        let is_denied = error.kind() == ErrorKind::Denied;
+        let (mut failed, registry) = (Self::from(error), image.domain());
+        if is_denied && has_credentials {
+            failed.err += &format!(
+                "; replace the stored credentials with 'skep login --cluster {registry}' on a manager"
+            );
+        } else if is_denied {
+            failed.err += &format!(
+                "; if the image is private, run 'skep login {registry}' and 'skep service update \
+                 --with-registry-auth' on a manager"
+            );
+        }
+        failed
+    }
+
     /// Something of the machine: worth another try.
     fn host(err: String) -> Self {
         Self { err, temporary: true, starting: false }

@@ -8,6 +8,7 @@ mod front;
 mod networks;
 mod real;
 mod refused;
+mod registry_auth;
 mod twin;
 
 use std::path::{Path, PathBuf};

@@ -4,8 +4,10 @@
 
 mod diagnostics;
 mod docker;
+mod login;
 mod mock;
 mod networks;
+mod payloads;
 mod services;
 
 use std::io::Write;
@@ -96,9 +98,9 @@ fn refusals_behind_the_flags_exit_with_1() {
         "#]],
     );
     check(
-        &["service", "create", "--secret", "x", "web:1"],
+        &["service", "create", "--credential-spec", "x", "web:1"],
         &expect![[r#"
-            [stderr] --secret is not yet supported by skep
+            [stderr] --credential-spec is not yet supported by skep
             [rc=1]
         "#]],
     );

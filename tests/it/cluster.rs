@@ -21,6 +21,7 @@ mod mesh;
 mod moved;
 mod names;
 mod operator;
+mod private_registry;
 mod quorum;
 mod recovery;
 mod secrets;

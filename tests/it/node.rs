@@ -135,6 +135,10 @@ impl Node {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program.as_ref());
         command.env("SKEP_HOST", format!("unix://{}", self.socket().display()));
+        // Only for skep: buildah fails if this variable names a directory without the file.
+        if program.as_ref() == SKEP {
+            command.env("DOCKER_CONFIG", self.dir.join(".docker"));
+        }
         command
     }
 
@@ -255,6 +259,18 @@ impl Node {
     /// Runs `skep ARGS`.
     pub(crate) fn skep(&self, args: &[&str]) -> Said {
         Said::of(self.command(SKEP).args(args).stdin(Stdio::null()).output().expect("skep"))
+    }
+
+    /// Runs `skep ARGS` with `input` on its standard input.
+    pub(crate) fn skep_with_input(&self, args: &[&str], input: &[u8]) -> Said {
+        Said::of(self.command(SKEP).args(args).stdin(self.input(input)).output().expect("skep"))
+    }
+
+    /// A standard input that contains `bytes`.
+    pub(crate) fn input(&self, bytes: &[u8]) -> fs::File {
+        let path = self.dir.join("input");
+        fs::write(&path, bytes).expect("input");
+        fs::File::open(path).expect("input")
     }
 
     /// Runs `skep ARGS`, which must succeed; what it printed.

@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 
 use crate::node::{Node, must};
 
-/// Debian's registry inside a node's network, at 127.0.0.1:5000.
+/// Debian's registry inside a node's network, on port 5000.
 pub(crate) struct Registry {
     child: Child,
 }
@@ -15,12 +15,19 @@ impl Registry {
         Self::start_with(node, "")
     }
 
+    /// The same, with one user who must log in.
+    pub(crate) fn start_private(node: &Node, user: &str, password: &str) -> Self {
+        set_password(node, user, password);
+        let users = node.dir.join("htpasswd");
+        Self::start_with(node, &format!("auth: {{htpasswd: {{realm: r, path: {users:?}}}}}"))
+    }
+
     /// The same over what an earlier one has, with more in its configuration.
     pub(crate) fn start_with(node: &Node, extra: &str) -> Self {
         let config = node.dir.join("registry.yml");
         let text = format!(
             "version: 0.1\nlog: {{level: error}}\nstorage:\n  filesystem:\n    rootdirectory: {}\n\
-             http:\n  addr: 127.0.0.1:5000\n{extra}\n",
+             http:\n  addr: 0.0.0.0:5000\n{extra}\n",
             node.dir.join("registry").display()
         );
         std::fs::write(&config, text).expect("configuration");
@@ -39,6 +46,13 @@ impl Registry {
         });
         registry
     }
+}
+
+/// Replaces the user of a private registry, which rereads the file when it changes.
+pub(crate) fn set_password(node: &Node, user: &str, password: &str) {
+    must(
+        node.command("htpasswd").arg("-Bbc").arg(node.dir.join("htpasswd")).args([user, password]),
+    );
 }
 
 impl Drop for Registry {

@@ -29,7 +29,7 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
             let text = "Invalid value for OomScoreAdj, range [-1000, 1000]";
             invalid(format!("{text}: {}", spec.oom_score_adj))
         })?;
-    let parsed = ContainerSpec {
+    Ok(ContainerSpec {
         image: spec.image,
         labels: spec.labels,
         command: spec.command,
@@ -66,9 +66,7 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
         health: spec.healthcheck.map(health).transpose()?,
         secrets: spec.secrets.into_iter().map(payload::parse_secret).collect::<Result<_, _>>()?,
         configs: spec.configs.into_iter().map(payload::parse_config).collect::<Result<_, _>>()?,
-    };
-    payload::check_targets(&parsed)?;
-    Ok(parsed)
+    })
 }
 
 /// What would be lost in silence otherwise.

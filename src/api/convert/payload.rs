@@ -1,7 +1,5 @@
 //! Secrets and configs, and a container's references to them, to and from JSON.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::str::FromStr;
 
 use super::service_spec::invalid;
@@ -12,7 +10,6 @@ use crate::daemon::handle::Payload;
 use crate::model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
 use crate::model::engine::payload::PayloadSpec;
 use crate::model::payload::{FileRef, PayloadKind};
-use crate::model::service::ContainerSpec;
 
 /// The only template driver.
 pub const TEMPLATE_DRIVER: &str = "golang";
@@ -91,56 +88,19 @@ fn parse_reference<Id: FromStr>(
     let Some(file) = file else {
         return Err(invalid(format!("malformed {kind} reference, no target provided")));
     };
-    let refuse = |why: &dyn Display| invalid(format!("invalid reference to {kind} {name}: {why}"));
-    let last = file.name.rsplit('/').next().unwrap_or_default();
-    let climbs = file.name.split('/').any(|part| part == "..");
-    if matches!(last, "" | ".") || climbs || file.name.contains('\0') {
-        return Err(refuse(&format!("target {:?} must name a file, without \"..\"", file.name)));
-    }
+    let refuse = |why: String| invalid(format!("invalid reference to {kind} {name}: {why}"));
     if file.mode > MODE_MAX {
-        return Err(refuse(&format!("mode 0{:o} is above 0{MODE_MAX:o}", file.mode)));
+        return Err(refuse(format!("mode 0{:o} is above 0{MODE_MAX:o}", file.mode)));
     }
     let number = |what: &str, text: &str| match text.parse() {
         _ if text.is_empty() => Ok(0),
         // `chown` reads the largest value as "unchanged".
         Ok(number) if number != u32::MAX => Ok(number),
-        _ => Err(refuse(&format!("{what} must be a number, not {text:?}"))),
+        _ => Err(refuse(format!("{what} must be a number, not {text:?}"))),
     };
     let (uid, gid) = (number("uid", &file.uid)?, number("gid", &file.gid)?);
     let id = id.parse().map_err(|_not_an_id| invalid(format!("{kind} not found: {name}")))?;
     Ok(FileRef { id, name, file: file.name, uid, gid, mode: file.mode })
-}
-
-/// Refuses a secret or config at the path of another one, or of a mount.
-///
-/// # Errors
-/// With the first conflict.
-pub fn check_targets(spec: &ContainerSpec) -> Result<(), ApiError> {
-    let secrets = spec.secrets.iter().map(|it| (PayloadKind::Secret, &it.name, &it.file));
-    let configs = spec.configs.iter().map(|it| (PayloadKind::Config, &it.name, &it.file));
-    let mut taken: BTreeMap<String, Option<&String>> =
-        spec.mounts.iter().map(|mount| (normalise(&mount.target), None)).collect();
-    for (kind, name, file) in secrets.chain(configs) {
-        let in_run_secrets = kind == PayloadKind::Secret && !file.starts_with('/');
-        let directory = if in_run_secrets { "/run/secrets" } else { "" };
-        let path = normalise(&format!("{directory}/{file}"));
-        match taken.insert(path.clone(), Some(name)) {
-            None => {}
-            Some(None) => {
-                return Err(invalid(format!("ContainerSpec: duplicate mount point: {path}")));
-            }
-            Some(Some(other)) => {
-                return Err(invalid(format!(
-                    "{kind} references '{other}' and '{name}' have a conflicting target: '{file}'"
-                )));
-            }
-        }
-    }
-    Ok(())
-}
-
-fn normalise(path: &str) -> String {
-    path.split('/').filter(|part| !matches!(*part, "" | ".")).flat_map(|part| ["/", part]).collect()
 }
 
 #[cfg(test)]
@@ -148,7 +108,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::convert::container_spec;
 
     const ID: &str = "0000000000000000000000007";
 
@@ -168,29 +127,16 @@ mod tests {
 
     #[test]
     fn invalid_references_are_refused() {
-        let one = |file| json!({"Secrets": [secret(file)]});
-        let at = |name: &str| secret(json!({"Name": name}));
-        let config = json!({"ConfigID": ID, "ConfigName": "c", "File": {"Name": "run/secrets/a"}});
-        for (spec, expected) in [
-            (json!({"Secrets": [{"SecretName": "key"}]}), "it needs an ID and a name"),
-            (one(json!(null)), "no target provided"),
-            (one(json!({"Name": ""})), "must name a file"),
-            (one(json!({"Name": "/etc/"})), "must name a file"),
-            (one(json!({"Name": "../a"})), "must name a file"),
-            (one(json!({"Name": "a\0"})), "must name a file"),
-            (one(json!({"Name": "a", "UID": "www"})), "uid must be a number, not \"www\""),
-            (one(json!({"Name": "a", "GID": "-1"})), "gid must be a number"),
-            (one(json!({"Name": "a", "Mode": 0o10000})), "mode 010000 is above 07777"),
-            (json!({"Secrets": [at("a"), at("/run//secrets/./a")]}), "conflicting target"),
-            (json!({"Secrets": [at("a")], "Configs": [config]}), "'key' and 'c'"),
-            (
-                json!({"Secrets": [at("/a")], "Mounts": [{"Type": "tmpfs", "Target": "/a/"}]}),
-                "duplicate mount point: /a",
-            ),
+        for (reference, expected) in [
+            (json!({"SecretName": "key"}), "it needs an ID and a name"),
+            (json!({"SecretID": "x", "SecretName": "key", "File": {}}), "secret not found: key"),
+            (secret(json!(null)), "no target provided"),
+            (secret(json!({"Name": "a", "UID": "www"})), "uid must be a number, not \"www\""),
+            (secret(json!({"Name": "a", "GID": "4294967295"})), "gid must be a number"),
+            (secret(json!({"Name": "a", "Mode": 0o10000})), "mode 010000 is above 07777"),
         ] {
-            let error = container_spec::parse(serde_json::from_value(spec.clone()).unwrap());
-            let error = error.unwrap_err();
-            assert!(error.status == 400 && error.message.contains(expected), "{spec}: {error}");
+            let error = parse_secret(serde_json::from_value(reference).unwrap()).unwrap_err();
+            assert!(error.status == 400 && error.message.contains(expected), "{expected}: {error}");
         }
     }
 }

@@ -6,7 +6,7 @@ use super::io::{Command, CommandError, Output, Reply, View};
 use super::nodes::NewNode;
 use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
-use super::{EARLY_MAX, Leads, Manager, references};
+use super::{EARLY_MAX, Leads, Manager, credentials};
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::Now;
 use crate::logic::allocator;
@@ -205,8 +205,7 @@ impl Manager {
         service.ports = ports;
         service.job = jobs::next_run(service.spec.mode, service.job, now.wall);
         let current = Precondition::Version(ObjectId::Service(id), version);
-        let unused =
-            references::unused_credentials(&self.lead.planned, now.wall, old, Some(&service));
+        let unused = credentials::remove_unused(&self.lead.planned, now.wall, old, Some(&service));
         let mut changes = vec![Change::Put(Object::Service(Box::new(service)))];
         changes.extend(unused);
         self.write_asked(now, request, vec![current], changes)?;
@@ -243,7 +242,7 @@ impl Manager {
         let version = service.meta.version;
         let current = Precondition::Version(ObjectId::Service(id), version);
         let mut changes = vec![Change::Remove(ObjectId::Service(id))];
-        changes.extend(references::unused_credentials(&self.lead.planned, now.wall, service, None));
+        changes.extend(credentials::remove_unused(&self.lead.planned, now.wall, service, None));
         self.write_asked(now, request, vec![current], changes)?;
         Ok(None)
     }
@@ -253,7 +252,6 @@ impl Manager {
         check_expressions(spec)?;
         self.check_files(&spec.task.container)?;
         let planned = &self.lead.planned;
-        references::check(planned, &spec.task.container)?;
         let wanted = replicas(&spec.mode);
         let had = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));
         let others = planned.services().filter(|other| other.id != id);

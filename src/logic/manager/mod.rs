@@ -19,6 +19,7 @@ mod begin;
 #[cfg(test)]
 mod begin_tests;
 mod command;
+mod credentials;
 mod delivery;
 #[cfg(test)]
 mod delivery_tests;
@@ -44,7 +45,6 @@ mod networks_tests;
 mod nodes;
 mod payloads;
 mod recover;
-mod references;
 mod report;
 mod spec_rules;
 mod tend;

@@ -250,12 +250,6 @@ const OURS: &[(&str, i32, &str, &str)] = &[
         "network missing not found",
         "in the words of Docker 28",
     ),
-    (
-        "service create -d --secret x skep/hello",
-        1,
-        "--secret is not yet supported by skep",
-        "secrets come later",
-    ),
 ];
 
 /// Longest time in which both clients look again. In the first minute ages are told in seconds, and with
@@ -399,7 +393,7 @@ fn what_is_ours_is_as_it_is_said() {
         assert!(format!("{}{}", ours.out, ours.err).contains(part), "{line} ({why}): {ours:?}");
         let known =
             theirs.code == *code || line.contains("{{.Nope}}") || line.contains("--pretty -f");
-        assert!(known || line.contains("--secret"), "{line}: {theirs:?}");
+        assert!(known, "{line}: {theirs:?}");
     }
     // A group alone shows its commands, and not as output.
     for group in ["service", "node", "swarm"] {

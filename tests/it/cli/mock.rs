@@ -103,6 +103,7 @@ impl Drop for Mock {
 pub(super) fn skep(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_skep"));
     command.args(args).env_remove("SKEP_HOST").env_remove("COLUMNS");
+    command.env("DOCKER_CONFIG", "/nonexistent");
     command
 }
 

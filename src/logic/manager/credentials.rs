@@ -1,43 +1,20 @@
-//! What a service refers to: secrets and configs must exist, and registry credentials are removed
-//! with the last service that uses them.
+//! Removes registry credentials together with the last service that uses them.
 
 use std::collections::BTreeSet;
 
-use super::io::CommandError;
 use crate::base::time::Wall;
 use crate::logic::store::Store;
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX};
 use crate::model::object::ObjectId;
-use crate::model::payload::PayloadKind;
 use crate::model::registry_auth::{KIND, used_by};
-use crate::model::service::{ContainerSpec, Service};
+use crate::model::service::Service;
 
 /// Credentials are written before their service, so new ones are not collected for this long.
 const GRACE_MICROS: u64 = 60_000_000;
 
-/// Refuses a reference whose ID and name do not belong to an existing secret or config.
-pub(super) fn check(store: &Store, spec: &ContainerSpec) -> Result<(), CommandError> {
-    let secrets = spec.secrets.iter();
-    let secrets = secrets.filter(|it| store.secret(it.id).is_none_or(|is| is.name != it.name));
-    refuse_missing(PayloadKind::Secret, secrets.map(|it| it.name.as_str()).collect())?;
-    let configs = spec.configs.iter();
-    let configs = configs.filter(|it| store.config(it.id).is_none_or(|is| is.name != it.name));
-    refuse_missing(PayloadKind::Config, configs.map(|it| it.name.as_str()).collect())
-}
-
-fn refuse_missing(kind: PayloadKind, names: BTreeSet<&str>) -> Result<(), CommandError> {
-    let plural = match names.len() {
-        0 => return Ok(()),
-        1 => "",
-        _ => "s",
-    };
-    let names = Vec::from_iter(names).join(", ");
-    Err(CommandError::Invalid(format!("{kind}{plural} not found: {names}")))
-}
-
 /// Removes the credentials that no service uses once `old` is replaced by `new`, or is removed.
 /// This includes those left by an automatic rollback or an interrupted request.
-pub(super) fn unused_credentials(
+pub(super) fn remove_unused(
     store: &Store,
     now: Wall,
     old: &Service,
@@ -108,7 +85,7 @@ mod tests {
         ] {
             let remove = |id: &u128| Change::Remove(ObjectId::Resource(ResourceId::new(*id)));
             let expected: Vec<_> = removed.iter().map(remove).collect();
-            assert_eq!(unused_credentials(&store, Wall(now), &old, new.as_ref()), expected);
+            assert_eq!(remove_unused(&store, Wall(now), &old, new.as_ref()), expected);
         }
     }
 }
