@@ -79,9 +79,9 @@ pub(super) fn write_service(
     let result = engine.command(write);
     // After other failures the service may still be written.
     if matches!(&result, Err(Failure::Refused(error)) if *error != CommandError::Unavailable)
-        && let Err(error) = remove_if_unused(engine, &image.name())
+        && let Err(error) = restore(engine, view, &image.name())
     {
-        log::warn!("cannot remove the unused credentials for {}: {error}", image.name());
+        log::warn!("cannot restore the previous credentials for {}: {error}", image.name());
     }
     Ok(result?)
 }
@@ -140,8 +140,22 @@ fn store(
     Ok(Vec::new())
 }
 
-fn remove_if_unused(engine: &dyn Engine, name: &str) -> Result<(), Failure> {
+/// Undoes [`store`] after a refused write, because other services may rely on the credentials that
+/// the cluster had `before`.
+fn restore(engine: &dyn Engine, before: &View, name: &str) -> Result<(), Failure> {
     let view = engine.view()?;
+    if let Some((old, new)) = find(before, name).zip(find(&view, name)) {
+        if old.payload != new.payload {
+            let (kind, name, payload) = (KIND.to_owned(), name.to_owned(), old.payload.clone());
+            engine.command(Command::ReplaceResource {
+                kind,
+                name,
+                version: new.meta.version,
+                payload,
+            })?;
+        }
+        return Ok(());
+    }
     let mut used = view.services.iter().flat_map(|service| registry_auth::used_by(service));
     match find(&view, name) {
         Some(resource) if !used.any(|it| it == name) => {

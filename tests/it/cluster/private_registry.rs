@@ -94,11 +94,18 @@ fn credentials_reach_a_worker_survive_restarts_and_are_refreshed() {
     cluster.nodes[0].start_daemon();
 
     let (manager, worker) = (&cluster.nodes[1], &cluster.nodes[3]);
+    login(&cluster.nodes[2], &[], PASSWORDS[0]);
     set_password(worker, "ann", PASSWORDS[1]);
     restart_without_image(manager, worker);
     wait_for_error(manager, &format!("'skep login --cluster {REGISTRY}'"));
     let said = login(manager, &["--cluster"], PASSWORDS[1]);
     assert!(said.out.contains("Replaced 2 stored credentials"), "{said:?}");
+    manager.wait_running("app", 1);
+    // A refused request does not leave its outdated login in the cluster.
+    let line = format!("service create --name app {flags} {IMAGE}");
+    let said = cluster.nodes[2].fails(&line.split(' ').collect::<Vec<_>>());
+    assert!(said.err.contains("service app already exists"), "{said:?}");
+    restart_without_image(manager, worker);
     manager.wait_running("app", 1);
 
     let mut shown = manager.api("/services").to_string() + &manager.api("/tasks").to_string();
