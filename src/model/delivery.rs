@@ -113,11 +113,12 @@ impl ContainerSpec {
         secrets.chain(configs.map(|it| FileUse::new(Key::Config(it.id), PayloadKind::Config, it)))
     }
 
-    /// The feature level that its secrets and configs need. Older releases decode the references,
-    /// but would start the container without the files.
+    /// The feature level that the container needs although its encoding does not show it. Older
+    /// releases would start it without its secrets and configs, and reject a quoted `{{`.
     #[must_use]
-    pub fn files_level(&self) -> u32 {
-        if self.files().next().is_some() { LEVEL } else { super::schema::BASE_LEVEL }
+    pub fn implicit_level(&self) -> u32 {
+        let has_literal = self.env.iter().any(|entry| entry.contains(r#""{{""#));
+        if has_literal || self.files().next().is_some() { LEVEL } else { super::schema::BASE_LEVEL }
     }
 }
 

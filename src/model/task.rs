@@ -88,7 +88,7 @@ impl Task {
     /// The lowest feature level at which a node can run the task.
     #[must_use]
     pub fn required_level(&self) -> u32 {
-        super::schema::required_level(self).max(self.spec.container.files_level())
+        super::schema::required_level(self).max(self.spec.container.implicit_level())
     }
 
     /// The task is past scheduling, so its node receives it.

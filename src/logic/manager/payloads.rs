@@ -91,8 +91,8 @@ impl Manager {
 
     /// Checks that the cluster can deliver the container's secrets and configs.
     pub(super) fn check_files(&self, container: &ContainerSpec) -> Result<(), CommandError> {
-        if container.files_level() > self.log_level() {
-            return Err(self.level_too_low(container.files_level()));
+        if container.implicit_level() > self.log_level() {
+            return Err(self.level_too_low(container.implicit_level()));
         }
         self.lead.planned.check_files(container).map_err(CommandError::Invalid)
     }

@@ -19,7 +19,7 @@ pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandEr
         })?;
     }
     let constraints = check_expressions(spec)?;
-    let needed = schema::required_level(spec).max(spec.task.container.files_level());
+    let needed = schema::required_level(spec).max(spec.task.container.implicit_level());
     if let Some(cluster) = view.cluster.as_ref().filter(|it| it.feature_level < needed) {
         return Err(CommandError::Precondition(format!(
             "the service needs feature level {needed}, but the swarm is at level {}: upgrade all \

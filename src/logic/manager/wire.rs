@@ -103,7 +103,7 @@ pub fn encode_asked(asked: &Asked, level: u32) -> Result<Vec<u8>, CodecError> {
     if let Command::CreateService { spec } | Command::UpdateService { spec: Some(spec), .. } =
         &asked.command
     {
-        check_level(spec.as_spec().task.container.files_level(), level)
+        check_level(spec.as_spec().task.container.implicit_level(), level)
             .map_err(CodecError::Wire)?;
     }
     encode(Kind::COMMAND, asked, level, COMMAND_BYTES_MAX)
