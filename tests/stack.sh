@@ -88,7 +88,9 @@ push() {
 
 push_images() {
   local root
-  push "$(image_root nginx /usr/sbin/nginx)" '{"Cmd": ["nginx"], "StopSignal": "SIGQUIT"}'
+  root=$(image_root nginx /usr/sbin/nginx)
+  mkdir -p "$root/var/lib/nginx"
+  push "$root" '{"Cmd": ["nginx"], "StopSignal": "SIGQUIT"}'
   push "$(image_root redis /usr/bin/redis-server)" '{}'
 
   root=$(image_root app "$postgres/bin/psql" /usr/bin/redis-cli)

@@ -230,6 +230,7 @@ fn every_flag_in_the_help_is_parsed() {
                     "h:10.0.0.1"
                 }
                 FlagInfoKind::Option { .. } if flag.long.contains("dns-search") => "example.com",
+                FlagInfoKind::Option { .. } if flag.long == "--resolve-image" => "never",
                 FlagInfoKind::Option { arg_name } => sample(arg_name),
             };
             let mut spellings = vec![vec![format!("{}={value}", flag.long)]];

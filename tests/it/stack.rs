@@ -72,7 +72,8 @@ services:
     environment: ["FORMAT={{.Name}}/{{.Task.Slot}}/${GREETING}"]
     ports: ["127.0.0.1:8080:80"]
     configs: [motd]
-    depends_on: {db: {condition: service_healthy}}
+    depends_on: {db: {condition: service_healthy, restart: true}}
+    deploy: {update_config: {monitor: 1ms}}
 volumes: {data: }
 secrets: {key: {file: key.txt}}
 configs: {motd: {content: welcome}}
@@ -110,10 +111,14 @@ fn a_stack_is_deployed_in_order_updated_and_removed() {
     assert_eq!(planned[0], "Would create secret app_key.v2");
     assert_eq!(
         planned[1..],
-        [&unchanged[0], "Would update service app_db: Secrets", &unchanged[2]]
+        [
+            &unchanged[0],
+            "Would update service app_db: Secrets",
+            "Would update service app_web: Labels, ForceUpdate"
+        ]
     );
     project.changes(&["--detach=false"]);
-    assert_eq!(node.ok(&["exec", "app_db.1", "cat", "/tmp/index.html"]), "migrated\ntwo");
+    project.wait_for_log("web", "migrated two {{.Name}}/1/hi welcome");
     project.write("key.txt", "three");
     assert_eq!(project.changes(&[]).last().unwrap(), "Removing secret app_key");
     assert_eq!(node.ok(&["secret", "ls", "--format", "{{.Name}}"]), "app_key.v2\napp_key.v3");
@@ -179,6 +184,7 @@ volumes: {data: {external: true}}
     ] {
         assert!(refused.err.contains(error), "{error} is missing in:\n{}", refused.err);
     }
+    assert_eq!(refused.err.lines().count(), 6, "{}", refused.err);
     assert_eq!(project.state(), before);
 
     // The job fails until a file exists, so the same Compose file succeeds the second time.
@@ -198,7 +204,13 @@ volumes: {data: {external: true}}
         ["Updating service app_check", "Creating service app_web"]
     );
 
-    project.write("compose.yaml", "services: {web: {image: skep/hello}}");
+    // A command that exits is no failure, neither at first nor in an update.
+    for word in ["one", "two"] {
+        let once = format!("services: {{web: {{image: 'busybox:1', command: echo {word}}}}}");
+        project.write("compose.yaml", &once);
+        let progress = project.changes(&["--detach=false"]);
+        assert_eq!(progress.last().unwrap(), "app_web: converged: 0/1 running, 1 exited");
+    }
     assert!(project.changes(&[])[0].starts_with("Keeping service app_check"));
     assert_eq!(project.changes(&["--prune"])[0], "Removing service app_check");
     let removed = node.ok(&["stack", "rm", "--detach=false", "app"]);
@@ -228,4 +240,12 @@ fn a_relative_bind_keeps_its_service_on_the_deploying_node() {
     }
     assert!(project.directory.join("data/new").is_dir());
     assert_eq!(project.changes(&[]).last().unwrap(), "Service app_pinned is up to date");
+
+    let copy = Project { node, directory: project.directory.join("data") };
+    copy.write("compose.yaml", &file);
+    let refused = copy.deploy(&["app"]);
+    assert!(
+        refused.code == 1 && refused.err.contains("deploy from the same directory"),
+        "{refused:?}"
+    );
 }

@@ -31,7 +31,7 @@ services:
     secrets: [db_password]
     volumes: ["pgdata:/data"]
     healthcheck:
-      test: pg_isready -h 127.0.0.1
+      test: pg_isready -h 127.0.0.1 -d postgres
       interval: 1s
       retries: 60
 volumes:

@@ -76,7 +76,7 @@ pub struct Deploy {
     pub quiet: bool,
     /// when to ask the registry for an image's digest and platforms: "always", "changed" or "never"
     /// (default "always")
-    #[argh(option, arg_name = "string", from_str_fn(resolve_image))]
+    #[argh(option, arg_name = "string", from_str_fn(value::resolve_image))]
     pub resolve_image: Option<ResolveImage>,
     /// store your registry logins in the cluster, so that all nodes can pull
     #[argh(switch)]
@@ -84,15 +84,6 @@ pub struct Deploy {
     /// the stack; by default, the project's name
     #[argh(positional)]
     pub stack: Option<String>,
-}
-
-fn resolve_image(text: &str) -> Result<ResolveImage, String> {
-    match text {
-        "always" => Ok(ResolveImage::Always),
-        "changed" => Ok(ResolveImage::Changed),
-        "never" => Ok(ResolveImage::Never),
-        _ => Err("use \"always\", \"changed\" or \"never\"".to_owned()),
-    }
 }
 
 /// Fetch the logs of the services in the stack

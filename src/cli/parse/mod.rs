@@ -29,6 +29,7 @@ pub fn check(flag: &FlagInfo<'_>, text: &str) -> Result<(), String> {
         ("list", "host" | "host-add") => value::host(text).map(drop),
         ("list", "dns" | "dns-add") => value::ip(text),
         ("list", "dns-search" | "dns-search-add") => value::domain(text),
+        ("string", "resolve-image") => value::resolve_image(text).map(drop),
         ("bool", _) => value::boolean(text).map(drop),
         ("uint", _) => value::uint(text).map(drop),
         ("int", _) => value::int(text).map(drop),

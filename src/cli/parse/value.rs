@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use crate::base::{duration, units};
+use crate::compose::stack::ResolveImage;
 use crate::model::engine::container_spec::Ulimit;
 use crate::model::network::{BadSubnet, Subnet};
 use crate::model::service::HOST_GATEWAY;
@@ -145,6 +146,16 @@ const ULIMITS: [&str; 15] = [
     "sigpending",
     "stack",
 ];
+
+/// The value of `--resolve-image`.
+pub fn resolve_image(text: &str) -> Result<ResolveImage, String> {
+    match text {
+        "always" => Ok(ResolveImage::Always),
+        "changed" => Ok(ResolveImage::Changed),
+        "never" => Ok(ResolveImage::Never),
+        _ => Err("use \"always\", \"changed\" or \"never\"".to_owned()),
+    }
+}
 
 /// `name=soft[:hard]`.
 pub fn ulimit(text: &str) -> Result<Ulimit, String> {

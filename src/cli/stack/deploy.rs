@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::load::{self, HostFiles, LoadOptions};
 use super::payloads::PayloadPlan;
 use super::plan::Plan;
+use super::remove;
 use super::rollout::Rollout;
 use super::services::container;
 use crate::cli::CliError;
@@ -33,7 +34,6 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     if args.dry_run {
         return plan.describe().iter().try_for_each(|line| ctx.line(line));
     }
-    plan.prune.iter().try_for_each(|service| service.apply(ctx))?;
     for network in &plan.networks {
         ctx.line(&format!("Creating network {}", network.name))?;
         let created = ctx.client.post("/networks/create", network);
@@ -49,6 +49,12 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
         for config in &mut container.configs {
             configs.get(&config.config_name).inspect(|id| config.config_id.clone_from(id));
         }
+    }
+    // A renamed service takes over the ports and volumes of the removed one.
+    plan.prune.iter().try_for_each(|service| service.apply(ctx))?;
+    let pruned = |id: &str| plan.prune.iter().any(|service| service.id == id);
+    if !plan.prune.is_empty() {
+        remove::wait_until_stopped(ctx, &plan.stack, pruned)?;
     }
     Rollout::new(&plan, args).run(ctx)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
@@ -81,5 +87,7 @@ fn write_payloads(
 /// Adds the object, and the way to continue, to the error of a write.
 pub(super) fn failed_to(verb: &str, kind: &str, name: &str) -> impl FnOnce(CliError) -> CliError {
     let what = format!("failed to {verb} {kind} {name}");
-    move |error| plain(format!("{what}: {error}\nRun the deploy again to complete it."))
+    move |error| {
+        plain(format!("{what}: {error}\nFix the cause, and deploy again to complete the stack."))
+    }
 }

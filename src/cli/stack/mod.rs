@@ -2,6 +2,7 @@
 
 mod cluster;
 mod config;
+mod data_checks;
 mod deploy;
 mod list;
 pub mod load;

@@ -55,27 +55,38 @@ impl PayloadPlan {
                     diagnostics,
                     format!("another {kind} in the file is also named {name:?}: rename one"),
                 ),
-                (Some(data), _) => plan.add(client, wanted, data, &existing)?,
+                (Some(data), first) => {
+                    let version = plan.add(client, wanted, data, &existing)?;
+                    if version != *name && first.is_some_and(|first| is_shared(wanted, first)) {
+                        let message = format!(
+                            "this stack uses the changed content as {version}; other users of \
+                             {kind} {name} keep the old content"
+                        );
+                        wanted.origin.warning(diagnostics, message);
+                    }
+                }
                 (None, Some(found)) => plan.choose(name, name, &found.id),
-                (None, None) => wanted.origin.error(
-                    diagnostics,
-                    format!(
+                (None, None) => {
+                    let message = format!(
                         "the external {kind} {name:?} does not exist: create it with \
                          'skep {kind} create {name} FILE'"
-                    ),
-                ),
+                    );
+                    wanted.origin.error(diagnostics, message);
+                    plan.choose(name, name, NEW_ID);
+                }
             }
         }
         Ok(plan)
     }
 
+    /// Returns the name of the version to use.
     fn add(
         &mut self,
         client: &Client,
         wanted: &Wanted,
         data: &[u8],
         existing: &[Payload],
-    ) -> Result<(), CliError> {
+    ) -> Result<String, CliError> {
         let mut spec = PayloadSpec {
             name: wanted.name.clone(),
             labels: wanted.labels.clone(),
@@ -95,7 +106,7 @@ impl PayloadPlan {
         for version in &versions {
             if current.is_none() && self.has_content(client, version, &spec)? {
                 current = Some(*version);
-            } else if is_own(version) {
+            } else if is_own(version) && !is_shared(wanted, version) {
                 let (name, id) = (version.spec.name.clone(), version.id.clone());
                 self.superseded.push(Removal { kind: self.kind, name, id });
             }
@@ -108,6 +119,7 @@ impl PayloadPlan {
             spec.labels.insert(LABEL_VERSION_OF.to_owned(), wanted.name.clone());
         }
         self.choose(&wanted.name, &spec.name, current.map_or(NEW_ID, |it| &it.id));
+        let name = spec.name.clone();
         match current {
             None => self.create.push(spec),
             Some(current) if is_own(current) && current.spec.labels != spec.labels => {
@@ -116,7 +128,7 @@ impl PayloadPlan {
             }
             Some(_) => {}
         }
-        Ok(())
+        Ok(name)
     }
 
     fn has_content(
@@ -148,6 +160,12 @@ impl PayloadPlan {
     pub(super) fn obsolete(&self, used: &BTreeSet<&str>) -> Vec<Removal> {
         self.superseded.iter().filter(|it| !used.contains(it.id.as_str())).cloned().collect()
     }
+}
+
+/// Whether other stacks may know `version` by its name, which the file then sets with `name`.
+fn is_shared(wanted: &Wanted, version: &Payload) -> bool {
+    let prefix = format!("{}_", stack_of(&wanted.labels).unwrap_or_default());
+    version.spec.name == wanted.name && !wanted.name.starts_with(&prefix)
 }
 
 /// The name for the version after `versions`.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster::Cluster;
-use super::services::ServicePlan;
+use super::services::{ServicePlan, mounts};
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::service::ServiceSpec;
@@ -15,9 +15,6 @@ use crate::model::volume::{LABEL_PINNED, is_node_local};
 
 /// The service label that records the node to which a deploy pinned the service.
 const LABEL_NODE: &str = "skep.stack.node";
-
-/// Every node has its own version of these directories, and they hold no application data.
-const SYSTEM_PATHS: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
 
 /// Adds the constraints, and returns a sentence for each pinned service.
 pub(super) fn pin(
@@ -55,16 +52,14 @@ pub(super) fn pin(
     }
     let mut notes = Vec::new();
     for (index, service) in services.iter_mut().enumerate() {
-        let Some((node, reason)) = pins.remove(&index) else {
-            warn_if_unplaced(service, cluster, diagnostics);
-            continue;
-        };
+        let Some((node, reason)) = pins.remove(&index) else { continue };
         let name = cluster.node_name(&node);
         notes.push(format!("Pinning service {} to node {name}: {reason}", service.name()));
         if cluster.node(&node).is_some_and(|it| it.spec.availability != "active") {
             let message = format!("the service is pinned to {name}, which accepts no new tasks");
             service.wanted.origin.warning(diagnostics, message);
         }
+        (service.is_pinned, service.eligible_nodes) = (true, vec![node.clone()]);
         let spec = &mut service.wanted.spec;
         let placement = spec.task_template.placement.get_or_insert_default();
         placement.constraints.push(format!("node.id=={node}"));
@@ -73,18 +68,12 @@ pub(super) fn pin(
     notes
 }
 
-fn mounts(spec: &ServiceSpec) -> &[Mount] {
-    spec.task_template.container_spec.as_ref().map_or(&[], |container| &container.mounts)
-}
-
 fn driver_option<'a>(mount: &'a Mount, key: &str) -> Option<&'a String> {
     mount.volume_options.as_ref()?.driver_config.as_ref()?.options.get(key)
 }
 
-/// The node of an earlier pin, unless it has left the cluster.
-fn earlier_pin<'a>(service: &'a ServicePlan, cluster: &Cluster) -> Option<&'a String> {
-    let node = service.current.as_ref()?.spec.labels.get(LABEL_NODE)?;
-    Some(node).filter(|node| cluster.node(node).is_some() && service.eligible_nodes.contains(node))
+fn earlier_pin(service: &ServicePlan) -> Option<&String> {
+    service.current.as_ref()?.spec.labels.get(LABEL_NODE)
 }
 
 /// A deploy from another manager must not move a service away from its data.
@@ -94,7 +83,18 @@ fn node_with_paths(
     diagnostics: &mut Diagnostics,
 ) -> Option<String> {
     let (origin, paths) = (&service.wanted.origin, &service.wanted.local_paths);
-    if let Some(node) = earlier_pin(service, cluster).filter(|it| **it != cluster.local_node) {
+    if let Some(node) = earlier_pin(service).filter(|it| !service.eligible_nodes.contains(it)) {
+        let problem = cluster.node(node).map_or("was removed", |_| "the constraints exclude");
+        let message = format!(
+            "the service has its files on node {}, which {problem}: to move it, copy the files and \
+             run 'skep service rm {}' first",
+            cluster.node_name(node),
+            service.name()
+        );
+        origin.error(diagnostics, message);
+        return None;
+    }
+    if let Some(node) = earlier_pin(service).filter(|it| **it != cluster.local_node) {
         let current = service.current.iter().flat_map(|current| mounts(&current.spec));
         let sources: Vec<&String> =
             current.map(|mount| driver_option(mount, "device").unwrap_or(&mount.source)).collect();
@@ -127,11 +127,14 @@ struct Group {
     has_common_volume: bool,
 }
 
-/// The volumes that keep a service on one node.
-fn pinning_volumes(spec: &ServiceSpec) -> BTreeSet<String> {
+/// The number of tasks of a service that is not global.
+pub(super) fn task_count(spec: &ServiceSpec) -> Option<u64> {
     let replicas = spec.mode.replicated.as_ref().and_then(|mode| mode.replicas);
-    let completions = spec.mode.replicated_job.as_ref().and_then(|job| job.total_completions);
-    let is_single = replicas.or(completions).is_some_and(|count| count <= 1);
+    replicas.or(spec.mode.replicated_job.as_ref().and_then(|job| job.total_completions))
+}
+
+/// The named volumes whose data a node keeps for the service.
+pub(super) fn local_volumes(spec: &ServiceSpec) -> BTreeSet<String> {
     let pins = |mount: &&Mount| {
         let options = mount.volume_options.clone().unwrap_or_default();
         mount.r#type == "volume"
@@ -139,13 +142,18 @@ fn pinning_volumes(spec: &ServiceSpec) -> BTreeSet<String> {
             && options.labels.get(LABEL_PINNED).is_none_or(|it| it != "false")
             && is_node_local(&options.driver_config.unwrap_or_default().options)
     };
-    let mounts = mounts(spec).iter().filter(|_| is_single);
-    mounts.filter(pins).map(|mount| mount.source.clone()).collect()
+    mounts(spec).iter().filter(pins).map(|mount| mount.source.clone()).collect()
 }
 
 /// The groups with at least two services.
 fn volume_groups(services: &[ServicePlan]) -> Vec<Group> {
-    let volumes: Vec<_> = services.iter().map(|it| pinning_volumes(&it.wanted.spec)).collect();
+    // Other services have a copy on each node that runs one of their tasks.
+    let stays = |it: &ServicePlan| {
+        task_count(&it.wanted.spec).is_some_and(|count| count <= 1)
+            || !it.wanted.local_paths.is_empty()
+    };
+    let own = |it| if stays(it) { local_volumes(&it.wanted.spec) } else { BTreeSet::new() };
+    let volumes: Vec<_> = services.iter().map(own).collect();
     let mut groups: Vec<Group> = Vec::new();
     for (index, own) in volumes.iter().enumerate().filter(|(_, own)| !own.is_empty()) {
         let mut group =
@@ -186,7 +194,7 @@ fn node_for_group(
     if pinned.is_some() {
         return pinned.filter(suits);
     }
-    let earlier = members.iter().filter_map(|member| earlier_pin(member, cluster));
+    let earlier = members.iter().filter_map(|member| earlier_pin(member));
     let is_usable = |id: &&String| {
         cluster
             .node(id)
@@ -194,33 +202,6 @@ fn node_for_group(
     };
     let all = || std::iter::once(&cluster.local_node).chain(cluster.nodes.iter().map(|it| &it.id));
     earlier.chain(all().filter(is_usable)).chain(all()).find(|node| suits(node)).cloned()
-}
-
-/// Warns of a service that can run nowhere, or that can move away from the data it writes.
-fn warn_if_unplaced(service: &ServicePlan, cluster: &Cluster, diagnostics: &mut Diagnostics) {
-    let (spec, origin) = (&service.wanted.spec, &service.wanted.origin);
-    if service.eligible_nodes.is_empty() {
-        origin.warning(diagnostics, "no node satisfies the constraints, so the service will wait");
-    }
-    let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
-    let is_unconstrained = service.eligible_nodes.len() == cluster.nodes.len();
-    if is_global || !is_unconstrained || cluster.nodes.len() < 2 {
-        return;
-    }
-    let holds_data = |mount: &&Mount| {
-        let source = std::path::Path::new(&mount.source);
-        let is_system = SYSTEM_PATHS.iter().any(|path| source.starts_with(path));
-        let is_shared = service.wanted.shared_binds;
-        mount.r#type == "bind" && !mount.read_only && !is_system && !is_shared
-    };
-    for mount in mounts(spec).iter().filter(holds_data) {
-        let message = format!(
-            "the service writes to {} on whichever node runs it, and leaves that data behind when \
-             it moves: use a named volume, or add a constraint under deploy.placement",
-            mount.source
-        );
-        origin.warning(diagnostics, message);
-    }
 }
 
 #[cfg(test)]

@@ -6,15 +6,19 @@ use super::cluster::{Cluster, stack_of};
 use super::payloads::PayloadPlan;
 use super::progress::{self, Snapshot};
 use super::remove::Removal;
-use super::services::{Planner, ServicePlan};
-use super::{load, order, placement, resources};
-use crate::cli::CliError;
+use super::services::{Planner, ServicePlan, container, image_of};
+use super::{data_checks, load, order, placement, resources};
 use crate::cli::args::stack::Deploy;
 use crate::cli::context::Context;
+use crate::cli::{CliError, registry_auth};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::Stack;
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
+
+/// The service label with a checksum of the dependencies that have `restart: true`. It makes the
+/// restart due until the service is written, even if the deploy is interrupted.
+const LABEL_DEPENDENCIES: &str = "skep.stack.dependencies";
 
 /// The changes of one deploy, in the order in which they are applied.
 pub(super) struct Plan {
@@ -39,6 +43,7 @@ impl Plan {
         let mut diagnostics = Diagnostics::default();
         let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
         resources::check_external_volumes(&ctx.client, &stack, &cluster, &mut diagnostics)?;
+        resources::check_bind_sources(&stack, &cluster, &mut diagnostics);
         let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
         let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
         let in_file: BTreeSet<String> =
@@ -61,9 +66,17 @@ impl Plan {
             services.extend(planner.plan(ctx, wanted, &mut diagnostics)?);
         }
         let mut notes = placement::pin(&mut services, &cluster, &mut diagnostics);
+        let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
+        data_checks::check(&services, &external, &cluster, &mut diagnostics);
         order::check_ports(&mut services, &kept, &mut diagnostics);
         let mut services = order::sort(services, &mut diagnostics);
         load::report(diagnostics)?;
+        if args.with_registry_auth && services.iter().all(|it| it.registry_auth.is_none()) {
+            // Warns that there is no login, with one image as the example.
+            let images = services.iter().map(|it| image_of(&it.wanted.spec));
+            let image = images.max_by_key(|image| image.matches('/').count());
+            registry_auth::requested_header(ctx, image.unwrap_or_default())?;
+        }
         add_restarts(&mut services, &Snapshot::fetch(&ctx.client, &stack.name)?);
         notes.extend(kept.iter().filter(|it| is_orphan(it)).map(|it| {
             format!(
@@ -105,29 +118,45 @@ impl Plan {
     }
 }
 
-/// Restarts services for reasons other than their own spec: a failed rollout, or a dependency with
-/// `restart: true` that gets new tasks.
+/// Restarts services for reasons other than their own spec: a failed rollout, or a changed
+/// dependency with `restart: true`.
 fn add_restarts(services: &mut [ServicePlan], snapshot: &Snapshot) {
-    let mut replaced = BTreeSet::new();
+    let checksums: BTreeMap<String, u32> = services
+        .iter()
+        .map(|it| (it.name().to_owned(), checksum(it.wanted.spec.clone())))
+        .collect();
     for service in services {
+        let watched = service.wanted.depends_on.iter().filter(|it| it.restart);
+        let sum =
+            watched.filter_map(|it| checksums.get(&it.service).copied()).reduce(u32::wrapping_add);
+        let label = sum.map(|sum| format!("{sum:08x}"));
+        service
+            .wanted
+            .spec
+            .labels
+            .extend(label.clone().map(|it| (LABEL_DEPENDENCIES.to_owned(), it)));
         let Some(current) = &service.current else { continue };
-        let dependencies = service.wanted.depends_on.iter();
-        let mut restart =
-            dependencies.filter(|it| it.restart).any(|it| replaced.contains(&it.service));
+        let earlier = current.spec.labels.get(LABEL_DEPENDENCIES);
+        let mut restart = earlier.zip(label.as_ref()).is_some_and(|(earlier, now)| earlier != now);
         if !service.needs_write() {
             let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
             let has_given_up = progress::has_given_up(current, snapshot);
             service.retry = is_paused || has_given_up;
-            restart |= has_given_up && !is_paused;
+            restart = has_given_up && !is_paused;
         }
-        let (template, old) = (&mut service.wanted.spec.task_template, &current.spec.task_template);
-        if restart && template == old {
+        let template = &mut service.wanted.spec.task_template;
+        if restart && *template == current.spec.task_template {
             template.force_update = template.force_update.wrapping_add(1);
         }
-        if template != old {
-            replaced.insert(service.wanted.spec.name.clone());
-        }
     }
+}
+
+/// Covers the container without IDs, which are not known before its first deploy.
+fn checksum(mut spec: ServiceSpec) -> u32 {
+    let container = container(&mut spec);
+    container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
+    container.configs.iter_mut().for_each(|it| it.config_id.clear());
+    crc32fast::hash(&serde_json::to_vec(container).unwrap_or_default())
 }
 
 /// The IDs of the secrets and configs in any current or previous spec after the deploy.

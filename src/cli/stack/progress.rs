@@ -32,14 +32,40 @@ const STABLE_MILLIS: u64 = 5_000;
 pub(super) struct Snapshot {
     pub services: Vec<Service>,
     pub tasks: Vec<Task>,
+    /// The tasks of earlier specs that should still run.
+    outdated: Vec<Task>,
 }
 
 impl Snapshot {
     pub(super) fn fetch(client: &Client, stack: &str) -> Result<Self, CliError> {
         let label = cluster::label_filter(stack);
-        let filters = Filters::default().with("label", &label).with("_up-to-date", "true");
-        let services = cluster::list(client, "/services?status=true", stack)?;
-        Ok(Self { services, tasks: client.get(&filters.on("/tasks")?)? })
+        let filters = Filters::default().with("label", &label);
+        let outdated =
+            filters.clone().with("_up-to-date", "false").with("desired-state", "running");
+        Ok(Self {
+            services: cluster::list(client, "/services", stack)?,
+            outdated: client.get(&outdated.on("/tasks")?)?,
+            tasks: client.get(&filters.with("_up-to-date", "true").on("/tasks")?)?,
+        })
+    }
+
+    fn has_outdated(&self, service: &Service) -> bool {
+        self.outdated.iter().any(|task| task.service_id == service.id)
+    }
+
+    /// A global service wants at least one task, and one on each node that the manager has given
+    /// one. `latest` is the newest task of each slot.
+    fn wanted_tasks(&self, service: &Service, latest: &[&Task]) -> u64 {
+        let mode = &service.spec.mode;
+        let replicas = mode.replicated.as_ref().and_then(|it| it.replicas);
+        let total = mode.replicated_job.as_ref().and_then(|it| it.total_completions);
+        replicas.or(total).unwrap_or_else(|| {
+            let outdated = self.outdated.iter().filter(|task| task.service_id == service.id);
+            let is_stopped = |task: &Task| matches!(&*task.status.state, "shutdown" | "orphaned");
+            let tasks = latest.iter().copied().chain(outdated).filter(|task| !is_stopped(task));
+            let nodes: BTreeSet<&str> = tasks.map(|task| task.node_id.as_str()).collect();
+            nodes.len().max(1) as u64
+        })
     }
 
     /// The tasks of each slot, oldest first. For a job, those of its latest run.
@@ -88,7 +114,7 @@ pub(super) struct Progress {
     history: BTreeSet<String>,
     /// The other tasks of each slot. The manager may delete them before the deploy ends.
     attempts: BTreeMap<(u64, String), BTreeSet<String>>,
-    /// When each task was first seen in a state that must not last.
+    /// When each task, or the service without tasks, was first seen in a state that must not last.
     stuck_since: BTreeMap<String, u64>,
     /// When all slots were first seen ready, with the tasks that they have now.
     ready_since: Option<(u64, Vec<String>)>,
@@ -136,7 +162,7 @@ impl Progress {
             may_exit && last_run.is_some_and(|task| task.status.state == "complete")
         };
         let done = slots.values().filter(has_exited).count() as u64;
-        let wanted = wanted_tasks(service, count("complete"));
+        let wanted = snapshot.wanted_tasks(service, &latest);
         self.completed = done >= wanted;
         self.ready = running + done >= wanted;
         self.started = self.started || running + done + count("starting") >= wanted;
@@ -159,6 +185,12 @@ impl Progress {
                 slots.iter().find_map(|(slot, tasks)| self.slot_failure(now, *slot, tasks, service))
             });
         }
+        if wanted > 0 && slots.is_empty() {
+            let since = *self.stuck_since.entry(service.id.clone()).or_insert(now);
+            if now - since >= WAIT_MILLIS_MAX && !snapshot.has_outdated(service) {
+                self.failure.get_or_insert_with(|| "no node can run the service".to_owned());
+            }
+        }
         let ids: Vec<String> = latest.iter().map(|task| task.id.clone()).collect();
         let kept = self.ready_since.take().filter(|(_, earlier)| *earlier == ids);
         self.ready_since = self.ready.then(|| kept.unwrap_or((now, ids)));
@@ -167,7 +199,7 @@ impl Progress {
         let is_proven = self.completed || update == "completed" || (!self.is_written && now == 0);
         let is_stable = self.ready_since.as_ref().is_some_and(|it| now - it.0 >= STABLE_MILLIS);
         let is_done = if is_job { self.completed } else { self.ready && (is_proven || is_stable) };
-        self.converged = self.converged || (is_done && update != "updating");
+        self.converged = self.converged || (is_done && (self.completed || update != "updating"));
     }
 
     fn update_failure(&self, service: &Service) -> Option<String> {
@@ -204,16 +236,6 @@ impl Progress {
 
 fn is_settled(task: &Task) -> bool {
     matches!(task.status.state.as_str(), "running" | "complete")
-}
-
-/// A global service wants a task on each eligible node, and at least one. The manager does not
-/// count the `complete` tasks, which have exited for good.
-fn wanted_tasks(service: &Service, complete: u64) -> u64 {
-    let mode = &service.spec.mode;
-    let replicas = mode.replicated.as_ref().and_then(|it| it.replicas);
-    let total = mode.replicated_job.as_ref().and_then(|it| it.total_completions);
-    let desired = service.service_status.as_ref().map_or(0, |status| status.desired_tasks);
-    replicas.or(total).unwrap_or((desired + complete).max(1))
 }
 
 /// For example `task web.1 failed: exit status 1`.

@@ -43,7 +43,12 @@ fn outcomes(restart: &str, snapshots: &[&str]) -> Vec<String> {
 
 #[test]
 fn a_service_converges_or_fails_with_the_cause() {
-    let cases: [(&str, &[&str], &[&str]); 9] = [
+    let cases: [(&str, &[&str], &[&str]); 10] = [
+        (
+            "any",
+            &["0: update=none", "15: update=none"],
+            &["waiting", "no node can run the service"],
+        ),
         (
             "any",
             &[

@@ -61,10 +61,7 @@ pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
         if failed {
             incomplete.push(format!("failed to remove some resources from stack: {stack}"));
         } else if args.detach == Some(false) {
-            ctx.flush()?;
-            while has_tasks(&ctx.client, stack)? {
-                std::thread::sleep(POLL);
-            }
+            wait_until_stopped(ctx, stack, |_| true)?;
         }
     }
     if incomplete.is_empty() { Ok(()) } else { Err(plain(incomplete.join("\n"))) }
@@ -86,10 +83,22 @@ fn objects(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
     Ok(groups.concat())
 }
 
-/// Whether a task of the stack is still stopping. A node that is down would never report that.
-fn has_tasks(client: &Client, stack: &str) -> Result<bool, CliError> {
-    let tasks: Vec<Task> = cluster::list(client, "/tasks", stack)?;
-    let nodes: Vec<Node> = client.get("/nodes")?;
-    let is_up = |id: &str| nodes.iter().any(|node| node.id == id && node.status.state != "down");
-    Ok(tasks.iter().any(|task| is_up(&task.node_id) && !super::progress::has_ended(task)))
+/// Waits for the tasks of the removed services whose IDs `is_removed` accepts. It does not wait for
+/// nodes that are down, which cannot report.
+pub(super) fn wait_until_stopped(
+    ctx: &mut Context,
+    stack: &str,
+    is_removed: impl Fn(&str) -> bool,
+) -> Result<(), CliError> {
+    ctx.flush()?;
+    loop {
+        let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", stack)?;
+        let nodes: Vec<Node> = ctx.client.get("/nodes")?;
+        let is_up = |id: &str| nodes.iter().any(|it| it.id == id && it.status.state != "down");
+        let mut tasks = tasks.iter().filter(|it| is_removed(&it.service_id) && is_up(&it.node_id));
+        if tasks.all(super::progress::has_ended) {
+            return Ok(());
+        }
+        std::thread::sleep(POLL);
+    }
 }

@@ -1,10 +1,14 @@
-//! Checks a stack's networks and external volumes against the cluster.
+//! Checks a stack's networks, external volumes and bind sources against the cluster.
+
+use std::path::Path;
 
 use super::cluster::{Cluster, stack_of};
+use super::services::mounts;
 use crate::cli::CliError;
 use crate::cli::client::{Client, encode};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Network, Stack};
+use crate::model::engine::container_spec::Mount;
 use crate::model::engine::network::{Ipam, NetworkCreate, NetworkResource};
 use crate::model::network::Subnet;
 
@@ -34,6 +38,15 @@ pub(super) fn plan_networks(
                 |other: Option<Subnet>| wanted.zip(other).is_some_and(|(a, b)| a.overlaps(b));
             if let Some((other, _)) = existing.chain(planned).find(|(_, it)| overlaps(*it)) {
                 let message = format!("the subnet overlaps network {other}: change or remove it");
+                origin.error(diagnostics, message);
+            }
+            let is_inside = |address: &str| {
+                wanted.zip(address.parse().ok()).is_some_and(|(subnet, it)| subnet.contains(it))
+            };
+            if let Some(node) = cluster.nodes.iter().find(|node| is_inside(&node.status.addr)) {
+                let node = &node.description.hostname;
+                let message =
+                    format!("the subnet contains node {node}'s address: change or remove it");
                 origin.error(diagnostics, message);
             }
             create.push(request.clone());
@@ -78,6 +91,37 @@ fn compare(network: &Network, existing: &NetworkResource, diagnostics: &mut Diag
         let message =
             format!("network {name} keeps its labels and `attachable` until it is removed");
         origin.warning(diagnostics, message);
+    }
+}
+
+/// Reports bind sources that this node lacks, if no node will create them or if the new directory
+/// would replace one with data, as when a stack is deployed from another copy of its files.
+pub(super) fn check_bind_sources(stack: &Stack, cluster: &Cluster, diagnostics: &mut Diagnostics) {
+    let exists = |mount: &Mount| Path::new(&mount.source).try_exists().ok();
+    for service in &stack.services {
+        let current = cluster.service(&service.spec.name).map_or(&[][..], |it| mounts(&it.spec));
+        let binds = mounts(&service.spec).iter().filter(|it| it.r#type == "bind");
+        for mount in binds.filter(|it| !it.source.contains("{{") && exists(it) == Some(false)) {
+            let source = &mount.source;
+            let replaced =
+                current.iter().filter(|it| it.r#type == "bind" && it.target == mount.target);
+            let is_local = service.local_paths.iter().any(|path| path == Path::new(source));
+            if let Some(old) = replaced.filter(|_| is_local).find(|it| exists(it) == Some(true)) {
+                let message = format!(
+                    "the service mounts {} now, and {source} does not exist: deploy from the same \
+                     directory, move the data, or create the new directory to start empty",
+                    old.source
+                );
+                service.origin.error(diagnostics, message);
+            } else if !mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint) {
+                let remedy = match source.ends_with("/docker.sock") {
+                    true => "mount skep's socket /run/skep/skep.sock instead",
+                    false => "create it on the nodes that run the service",
+                };
+                let message = format!("{source} does not exist on this node: {remedy}");
+                service.origin.warning(diagnostics, message);
+            }
+        }
     }
 }
 

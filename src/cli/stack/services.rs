@@ -12,7 +12,7 @@ use crate::cli::service::image::{self, Lookup};
 use crate::cli::{CliError, registry_auth};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{ResolveImage, Service as Wanted};
-use crate::model::engine::container_spec::ContainerSpec;
+use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
 use crate::model::network::PREDEFINED;
@@ -23,8 +23,10 @@ pub(super) struct ServicePlan {
     /// The service from the file. Its spec has all defaults, so it compares with the current one.
     pub wanted: Wanted,
     pub current: Option<Service>,
-    /// The IDs of the nodes that satisfy the file's constraints.
+    /// The IDs of the nodes that satisfy its constraints.
     pub eligible_nodes: Vec<String>,
+    /// The deploy has added a constraint to those in the file.
+    pub is_pinned: bool,
     /// The `X-Registry-Auth` value for its image.
     pub registry_auth: Option<String>,
     /// Services that must be written first, because they give up a port that this one takes.
@@ -67,6 +69,10 @@ fn differences(old: &Value, new: &Value, fields: &mut Vec<String>) {
 /// The container of a spec that is being built.
 pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     spec.task_template.container_spec.get_or_insert_default()
+}
+
+pub(super) fn mounts(spec: &ServiceSpec) -> &[Mount] {
+    spec.task_template.container_spec.as_ref().map_or(&[], |container| &container.mounts)
 }
 
 pub(super) fn image_of(spec: &ServiceSpec) -> &str {
@@ -126,8 +132,11 @@ impl Planner<'_> {
             }
             Err(error) => return Err(error),
         };
+        // Services with the same image get the same warning.
         for warning in check.warnings {
-            wanted.origin.warning(diagnostics, warning);
+            if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
+                wanted.origin.warning(diagnostics, warning);
+            }
         }
         wanted.spec = check.spec;
         let eligible_nodes = check.nodes;

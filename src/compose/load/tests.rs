@@ -327,7 +327,7 @@ fn one_run_reports_every_error_without_a_secret() {
         compose.yaml:20: image: duplicate key, also on line 19; remove one
         compose.yaml:23: services.db.scale: differs from deploy.replicas; remove one
         compose.yaml:24: services.db.deploy.colour: unknown key; check its indentation, remove it, or prefix it with "x-" to ignore it
-        compose.yaml:24: services.db.deploy.x-skep: x-skep belongs at the top level, in a service or in a volume
+        compose.yaml:24: services.db.deploy.x-skep: x-skep belongs in a service, a port or a volume
         compose.yaml:27: services.no good: invalid name; use at most 255 letters, digits, ".", "_" and "-"
         compose.yaml:29: volumes.data.external.name: conflicts with "name"; write external: true
         compose.yaml:31: secrets.key: needs exactly one of: file, environment, external

@@ -96,6 +96,17 @@ pub(super) fn update_config(config: &Field<'_>, is_job: bool) -> Option<UpdateCo
     })
 }
 
+/// The update settings of a single task that may exit for good. By default, its exit would pause
+/// the update as a failure, although there is no other replica to protect.
+pub(super) fn run_once_update(mode: &ServiceMode, restart: &RestartPolicy) -> Option<UpdateConfig> {
+    let is_single = mode.replicated.as_ref().is_some_and(|mode| mode.replicas == Some(1));
+    (is_single && restart.condition != "any").then(|| UpdateConfig {
+        parallelism: 1,
+        failure_action: "continue".to_owned(),
+        ..UpdateConfig::default()
+    })
+}
+
 pub(super) fn resources(service: &Field<'_>) -> ResourceRequirements {
     let section = |key| service.get("deploy")?.get("resources")?.get(key);
     let (limits, reserved) = (section("limits"), section("reservations"));

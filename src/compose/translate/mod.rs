@@ -22,6 +22,7 @@ use super::diagnostic::Diagnostics;
 use super::project::{Files, Project};
 use super::stack::{LABEL_NAMESPACE, Stack};
 use crate::model::engine::Labels;
+use crate::model::name::Name;
 use crate::model::payload::PayloadKind;
 
 /// What the translation of every object needs.
@@ -89,6 +90,10 @@ pub fn translate(project: &Project, files: &dyn Files) -> (Stack, Diagnostics) {
     let reader = Reader::default();
     let root = reader.root(&project.root);
     let name = root.text("name").unwrap_or_default();
+    if let Err(error) = Name::new(&name) {
+        root.error(format!("invalid stack name {name:?}: {error}; pass another name"));
+        return (Stack::default(), reader.finish());
+    }
     let scope = Scope { stack: &name, project, root: root.clone() };
     let services = service::translate_all(&scope);
     if services.is_empty() {

@@ -116,8 +116,7 @@ impl Builder<'_> {
             // Compose keeps an anonymous volume when it replaces a container. A task would get a
             // new one, so the volume needs a name.
             None => {
-                let path = mount.target.trim_matches('/');
-                let path = path.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+                let path = path_as_name(&mount.target);
                 let service = self.scope.service_name(self.service);
                 mount.source = format!("{service}_{path}_{{{{.Task.Slot}}}}");
                 options.labels.extend(self.scope.labels(None));
@@ -157,6 +156,17 @@ impl Builder<'_> {
             options.driver_config = Some(driver);
         }
     }
+}
+
+/// Encodes a path for a volume's name, so that different paths get different names. Existing
+/// volumes depend on this encoding.
+fn path_as_name(path: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'/' => "-".to_owned(),
+        _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
+        _ => format!(".{byte:02x}"),
+    };
+    path.trim_matches('/').bytes().map(encode).collect()
 }
 
 /// Parses `PATH[:OPTION,…]`.

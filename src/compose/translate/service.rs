@@ -55,20 +55,23 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
     let endpoint_mode =
         deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
+    let restart_policy = deploy::restart_policy(field, is_job);
+    let update_config = rollout("update_config");
+    let update_config = update_config.or_else(|| deploy::run_once_update(&mode, &restart_policy));
     let spec = ServiceSpec {
         name: scope.service_name(key),
         labels,
         task_template: TaskSpec {
             container_spec: Some(container),
             resources: Some(deploy::resources(field)),
-            restart_policy: Some(deploy::restart_policy(field, is_job)),
+            restart_policy: Some(restart_policy),
             placement: Some(deploy::placement(field)),
             log_driver: field.get("logging").and_then(|logging| log_driver(&logging)),
             on_disconnect: on_disconnect.unwrap_or_default().to_owned(),
             ..TaskSpec::default()
         },
         mode,
-        update_config: rollout("update_config"),
+        update_config,
         rollback_config: rollout("rollback_config"),
         endpoint_spec: Some(EndpointSpec {
             mode: endpoint_mode.unwrap_or_default().to_owned(),

@@ -147,6 +147,9 @@ fn scheduling_keys() {
         &[
             ("scale: 3", "Mode", json!({"Replicated": {"Replicas": 3}})),
             ("deploy: {replicas: 0}", "Mode", json!({"Replicated": {"Replicas": 0}})),
+            ("restart: no", "UpdateConfig/FailureAction", json!("continue")),
+            ("restart: no, scale: 2", "UpdateConfig", Value::Null),
+            ("restart: always", "UpdateConfig", Value::Null),
             ("deploy: {mode: global}", "Mode", json!({"Global": {}})),
             ("deploy: {update_config: {order: start-first}}", "UpdateConfig/Parallelism", json!(1)),
             ("deploy: {update_config: {parallelism: 0}}", "UpdateConfig/Parallelism", json!(0)),
@@ -201,6 +204,7 @@ fn mount_keys() {
             ("volumes: [{type: bind, source: /a, target: /a}]", "BindOptions", Value::Null),
             ("volumes: ['v:/a'] | volumes: {v: }", "Source", json!("shop_v")),
             ("volumes: [/var/lib/db]", "Source", json!("shop_web_var-lib-db_{{.Task.Slot}}")),
+            ("volumes: [/a-b/c_d]", "Source", json!("shop_web_a.2db-c.5fd_{{.Task.Slot}}")),
             (device, "VolumeOptions/DriverConfig/Options/device", json!("/srv/shop/d")),
             (unpinned, "VolumeOptions/Labels/skep.pinned", json!("false")),
             ("tmpfs: '/run:rw,exec,size=64M,mode=1770,uid=5'", "TmpfsOptions", tmpfs),
