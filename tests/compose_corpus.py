@@ -1,18 +1,23 @@
 #!/usr/bin/env python3
 """Compares `skep stack config` with Docker Compose on a corpus of projects.
 
-usage: SKEP=path/to/skep tests/compose_corpus.py CORPUS
+usage: SKEP=path/to/skep [SKEP_HOST=unix:///PATH] tests/compose_corpus.py CORPUS
 
 CORPUS has one directory for each project. Its expected.json is the output of
 `docker compose config --format json --no-path-resolution` in an empty environment. The JSON must be
 equal, and skep's YAML output must load again to the same project. Nothing is deployed.
+
+With SKEP_HOST, the socket of an empty cluster, it also counts the projects that pass
+`stack deploy --dry-run` apart from their missing external objects, and why the others do not.
 """
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -54,6 +59,19 @@ def problems(skep: str, project: Path) -> list[str]:
     return found
 
 
+def obstacles(skep: str, host: str, project: Path) -> set[str]:
+    """Returns the errors of a dry run, without locations and names."""
+    command = [skep, "-H", host, "stack", "deploy", "--dry-run", "--resolve-image", "never", "app"]
+    run = subprocess.run(
+        command, cwd=project, env={"HOME": "/root"}, capture_output=True, encoding="utf-8", check=False
+    )
+    errors = [line for line in run.stderr.splitlines() if not line.startswith("WARNING: ")]
+    if run.returncode != 0 and not errors:
+        return {f"exit status {run.returncode}"}
+    causes = (line.split(": ", 2)[-1] for line in errors if "the external " not in line)
+    return {re.sub(r'"[^"]*"', "NAME", cause).split(": ")[0] for cause in causes}
+
+
 def main() -> int:
     """Prints the differences and a summary, and fails if there are any."""
     skep = shutil.which(os.environ.get("SKEP", "skep"))
@@ -69,6 +87,11 @@ def main() -> int:
         for problem in found:
             print(f"{project.name}: {problem}")
     print(f"{equal} of {len(projects)} projects are equal")
+    if host := os.environ.get("SKEP_HOST"):
+        refused = [obstacles(os.path.abspath(skep), host, project) for project in projects]
+        print(f"{refused.count(set())} of {len(projects)} projects are deployable")
+        for cause, count in Counter(cause for causes in refused for cause in causes).most_common():
+            print(f"{count:4} {cause}")
     return 0 if equal == len(projects) else 1
 
 

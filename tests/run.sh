@@ -52,6 +52,7 @@ stage_units() {
 stage_shell() {
   find .ci cross src systemd tests -type f \( -name '*.sh' -o -path .ci/run \) |
     grep -vxFf .config/shellcheck-exempt.txt | xargs -d '\n' shellcheck --external-sources
+  find tests -name '*.py' -exec pyflakes3 {} +
 }
 
 stage_lints() { gate_cargo clippy --all-targets -- -D warnings; }
@@ -132,7 +133,8 @@ need_root tests/run.sh
 need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
   strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
   docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
-  dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar
+  dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
+  pyflakes3:pyflakes3
 need_rust
 need_docker_client
 
