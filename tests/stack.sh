@@ -91,7 +91,7 @@ push_images() {
   root=$(image_root nginx /usr/sbin/nginx)
   mkdir -p "$root/var/lib/nginx"
   push "$root" '{"Cmd": ["nginx"], "StopSignal": "SIGQUIT"}'
-  push "$(image_root redis /usr/bin/redis-server)" '{}'
+  push "$(image_root redis /usr/bin/redis-server)" '{"Volumes": {"/data": {}, "/forgotten": {}}}'
 
   root=$(image_root app "$postgres/bin/psql" /usr/bin/redis-cli)
   install -D -m 755 /dev/stdin "$root/www/cgi-bin/visit" <<'SCRIPT'
@@ -168,6 +168,8 @@ first_password=first-$RANDOM$RANDOM second_password=second-$RANDOM$RANDOM
 say "== deploy"
 echo "$first_password" >db_password.txt
 on 1 login -u deployer --password-stdin "$REGISTRY" <<<"$registry_password"
+[[ $(on 1 stack deploy --with-registry-auth --dry-run shop 2>&1) = *"redis stores data in /forgotten, which"* ]] ||
+  die "the dry run does not warn of the image's unmounted volume"
 deploy
 check_visits
 

@@ -249,3 +249,16 @@ fn a_relative_bind_keeps_its_service_on_the_deploying_node() {
         "{refused:?}"
     );
 }
+
+#[test]
+fn a_volume_that_only_the_image_declares_gets_a_warning() {
+    let node = Node::swarm();
+    let project = Project::new(&node);
+    let archive = node.dir.join("db.tar");
+    let config = serde_json::json!({"Volumes": {"/db/data": {}, "/logs/": {}}});
+    crate::busybox::archive(&archive, "db:1", &project.directory, &config);
+    node.ok(&["image", "load", "-i", archive.to_str().unwrap()]);
+    project.write("compose.yaml", "services: {db: {image: 'db:1', volumes: [/db, /logs]}}");
+    let said = project.deploy(&["--dry-run"]);
+    assert!(said.err.contains("services.db: image db stores data in /db/data, which"), "{said:?}");
+}

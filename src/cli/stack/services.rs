@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::cluster::{Cluster, stack_of};
 use super::payloads::PayloadPlan;
+use crate::cli::client::Client;
 use crate::cli::context::Context;
 use crate::cli::query::tagged;
 use crate::cli::service::image::{self, Lookup};
@@ -123,7 +124,11 @@ impl Planner<'_> {
         for config in &mut references.configs {
             self.configs.resolve(&mut config.config_name, &mut config.config_id);
         }
-        let check = match self.check(ctx, &wanted.spec, lookup) {
+        let check = match self.check(
+            &ctx.client.with_registry_auth(registry_auth.as_deref()),
+            &wanted.spec,
+            lookup,
+        ) {
             Ok(check) => check,
             Err(CliError::Daemon { message, .. }) => {
                 let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
@@ -175,7 +180,7 @@ impl Planner<'_> {
     /// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.
     fn check(
         &self,
-        ctx: &Context,
+        client: &Client,
         spec: &ServiceSpec,
         lookup: Lookup,
     ) -> Result<ServiceCheck, CliError> {
@@ -184,7 +189,7 @@ impl Planner<'_> {
             |name: &str| PREDEFINED.contains(&name) || self.cluster.network(name).is_some();
         request.task_template.networks.retain(|network| exists(&network.target));
         let path = format!("/skep/services/check{}", lookup.parameter('?'));
-        let mut check: ServiceCheck = ctx.client.post_for(&path, &request)?;
+        let mut check: ServiceCheck = client.post_for(&path, &request)?;
         if request.task_template.networks != spec.task_template.networks {
             check.spec.task_template.networks.clone_from(&spec.task_template.networks);
         }

@@ -43,13 +43,7 @@ impl ImageStore {
         credentials: Option<&Credentials>,
     ) -> Result<Distribution> {
         let reference = reference.clone().with_default_tag();
-        let usual = &self.inner.registry;
-        let once = RegistryConfig {
-            attempts_max: 1,
-            connect_timeout: usual.connect_timeout.min(DISTRIBUTION_TIMEOUT),
-            read_timeout: usual.read_timeout.min(DISTRIBUTION_TIMEOUT),
-            ..usual.clone()
-        };
+        let once = self.single_attempt();
         let session = Session::open(&once, &reference, credentials)?;
         let fetched = session.manifest(&reference)?;
         let limits = &once.limits;
@@ -67,6 +61,38 @@ impl ImageStore {
             size: fetched.bytes.len() as u64,
             platforms,
         })
+    }
+
+    /// The paths that an image declares with `VOLUME`. Without a local copy, it queries the
+    /// registry, but only for a reference with a digest, whose registry has just responded.
+    ///
+    /// # Errors
+    /// The image is not on this node, and the registry does not provide it for this platform.
+    pub fn declared_volumes(
+        &self,
+        reference: &Reference,
+        credentials: Option<&Credentials>,
+    ) -> Result<Vec<String>> {
+        let local = self.resolve_for_task(&reference.canonical());
+        if local.is_ok() || reference.digest().is_none() {
+            return local.map(|image| image.config.volumes);
+        }
+        let once = self.single_attempt();
+        let session = Session::open(&once, reference, credentials)?;
+        let what = format!("manifest of {reference}");
+        let (_, image) =
+            self.inner.choose_manifest(&session, &session.manifest(reference)?, &what, None)?;
+        Ok(manifest::read_configuration(&session.document(&image.config)?, &what)?.config.volumes)
+    }
+
+    fn single_attempt(&self) -> RegistryConfig {
+        let usual = &self.inner.registry;
+        RegistryConfig {
+            attempts_max: 1,
+            connect_timeout: usual.connect_timeout.min(DISTRIBUTION_TIMEOUT),
+            read_timeout: usual.read_timeout.min(DISTRIBUTION_TIMEOUT),
+            ..usual.clone()
+        }
     }
 
     /// What is known here of a reference without asking anybody, for sites without a network:

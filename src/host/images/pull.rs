@@ -175,7 +175,7 @@ impl Inner {
     }
 
     /// The manifest for this machine, through an index if there is one.
-    fn choose_manifest(
+    pub(super) fn choose_manifest(
         &self,
         session: &Session<'_>,
         top: &Fetched,
