@@ -1,7 +1,7 @@
-//! The control socket: whole messages over a Unix seqpacket socket, descriptors beside them.
+//! The control socket: messages and file descriptors over a Unix seqpacket socket.
 //!
-//! Blocking with a deadline (the daemon's side) or not at all (the proxy's loop). Only processes
-//! of the same user, or root, are listened to. No threads.
+//! Calls either block with a deadline (the daemon) or do not block (the proxy's event loop). Peers
+//! must run as the same user or as root. No threads.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -19,14 +19,14 @@ use nix::sys::socket::{
 
 use crate::model::control::{BadMessage, Message, PACKET_BYTES_MAX};
 
-/// Descriptors that the kernel passes with one packet (`SCM_MAX_FD`): with room for all of them
-/// none is ever cut off and lost.
+/// The kernel's limit on descriptors per packet (`SCM_MAX_FD`). A buffer of this size never
+/// truncates any.
 const DESCRIPTORS_MAX: usize = 253;
 
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 64;
 
-/// The kernel must take a few packets of the largest size.
+/// Large enough for several packets of the maximum size.
 const SEND_BUFFER_BYTES: usize = 8 * PACKET_BYTES_MAX;
 
 /// What failed on a control socket.
@@ -35,43 +35,36 @@ pub enum ControlError {
     /// The path does not fit into a socket address or is not reachable.
     #[error("cannot use the control socket {path}")]
     Path {
-        /// The path.
         path: PathBuf,
-        /// Why.
         source: Errno,
     },
-    /// Nobody listens there.
+    /// Nothing is listening on the socket.
     #[error("nobody listens on the control socket {path}")]
     Nobody {
-        /// The path.
         path: PathBuf,
-        /// Why.
         source: Errno,
     },
-    /// The other side belongs to another user.
+    /// The peer runs as another user.
     #[error("the control socket's other side runs as user {uid}; it is not listened to")]
     Stranger {
-        /// Its user.
         uid: u32,
     },
     /// A system call failed.
     #[error("cannot {doing} on the control socket")]
     Io {
-        /// Which.
         doing: &'static str,
-        /// Why.
         source: Errno,
     },
-    /// The other side is gone.
+    /// The peer disconnected.
     #[error("the other side of the control socket is gone")]
     Gone,
-    /// It did not answer in time.
+    /// The peer did not respond in time.
     #[error("no answer on the control socket within {0:?}")]
     Late(Duration),
-    /// It sent what is not a message.
+    /// The peer sent a malformed message.
     #[error("the other side of the control socket sent what is not a message")]
     Message(#[source] BadMessage),
-    /// Its answer is a message, but not to what was asked.
+    /// The response does not match the request.
     #[error("unexpected answer on the control socket: {0}")]
     Unexpected(String),
 }
@@ -82,20 +75,16 @@ pub struct Channel {
     fd: OwnedFd,
 }
 
-/// A message and what travelled beside it.
+/// A message and the descriptors passed with it.
 #[derive(Debug)]
 pub struct Received {
-    /// The message.
     pub message: Message,
     /// The descriptors, in order.
     pub descriptors: Vec<OwnedFd>,
 }
 
-/// Opens a listening control socket at `path`, in one step and over whatever was there: whoever
-/// holds the exec root's lock owns the path.
-///
-/// # Errors
-/// When the path cannot be used.
+/// Listens at `path`, atomically replacing any existing socket. The holder of the exec root's lock
+/// owns the path.
 pub fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
     let at = |source: Errno| ControlError::Path { path: path.to_owned(), source };
     let fresh = path.with_extension(format!("sock.{}", std::process::id()));
@@ -114,15 +103,15 @@ pub fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
     Ok(fd)
 }
 
-/// Takes one waiting connection; `None` when there is none.
+/// Accepts one pending connection, if any.
 ///
 /// # Errors
-/// When it cannot be taken, or belongs to another user (it is closed then).
+/// If accept fails, or the peer runs as another user. The connection is then closed.
 pub fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlError> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     match accept4(listener.as_raw_fd(), flags) {
         Ok(raw) => {
-            // SAFETY: the kernel has just made this descriptor and nobody else knows it.
+            // SAFETY: the kernel just created this descriptor, and nothing else owns it.
             let fd = unsafe { OwnedFd::from_raw_fd(raw) };
             Channel::checked(fd).map(Some)
         }
@@ -132,10 +121,10 @@ pub fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlErr
 }
 
 impl Channel {
-    /// Connects to whoever listens at `path`.
+    /// Connects to the socket at `path`.
     ///
     /// # Errors
-    /// [`ControlError::Nobody`] when nobody listens there.
+    /// [`ControlError::Nobody`] if nothing is listening.
     pub fn connect(path: &Path) -> Result<Self, ControlError> {
         let at = |source: Errno| ControlError::Path { path: path.to_owned(), source };
         let fd = seqpacket(SockFlag::SOCK_NONBLOCK).map_err(at)?;
@@ -161,7 +150,7 @@ impl Channel {
         Ok(Self { fd })
     }
 
-    /// Sends without waiting; false when the other side does not keep up.
+    /// Sends without blocking. Returns false if the send would block.
     ///
     /// # Errors
     /// [`ControlError::Gone`] when the other side is gone.
@@ -186,7 +175,7 @@ impl Channel {
     /// Receives without waiting; `None` when nothing is there.
     ///
     /// # Errors
-    /// [`ControlError::Gone`] at the end, [`ControlError::Message`] when it is not a message.
+    /// [`ControlError::Gone`] at EOF, or [`ControlError::Message`] for a malformed message.
     pub fn try_recv(&self) -> Result<Option<Received>, ControlError> {
         let mut packet = vec![0u8; PACKET_BYTES_MAX + 1];
         let mut space = cmsg_space!([RawFd; DESCRIPTORS_MAX]);
@@ -210,7 +199,7 @@ impl Channel {
         Ok(Some(Received { message, descriptors }))
     }
 
-    /// Sends and waits until the other side keeps up.
+    /// Sends, blocking until the deadline if necessary.
     ///
     /// # Errors
     /// [`ControlError::Late`] at `deadline`.
@@ -218,7 +207,7 @@ impl Channel {
         self.send_beside(message, &[], until)
     }
 
-    /// Sends with descriptors and waits until the other side keeps up.
+    /// Like `send`, and also passes descriptors.
     ///
     /// # Errors
     /// [`ControlError::Late`] at `deadline`.
@@ -249,7 +238,7 @@ impl Channel {
 
     fn wait(&self, flags: PollFlags, until: Deadline) -> Result<(), ControlError> {
         let left = until.at.saturating_duration_since(Instant::now());
-        // Rounded up, so that the last part of a millisecond is slept and not spun.
+        // Round up to avoid spinning during the last millisecond.
         let millis = u16::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(u16::MAX);
         match poll(&mut [PollFd::new(self.fd.as_fd(), flags)], PollTimeout::from(millis)) {
             Ok(0) if left.is_zero() => Err(ControlError::Late(until.span)),
@@ -259,7 +248,7 @@ impl Channel {
     }
 }
 
-/// A connection that another process made and handed over.
+/// Wraps a connection passed from another process.
 impl From<OwnedFd> for Channel {
     fn from(fd: OwnedFd) -> Self {
         Self { fd }
@@ -272,7 +261,7 @@ impl AsFd for Channel {
     }
 }
 
-/// When to stop waiting, and for how long it was, to tell so.
+/// A deadline, with its original duration for error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline {
     at: Instant,
@@ -280,25 +269,25 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// This long from now.
+    /// The deadline `span` from now.
     #[must_use]
     pub fn after(span: Duration) -> Self {
         Self { at: Instant::now() + span, span }
     }
 
-    /// Whether it is over.
+    /// Whether the deadline has passed.
     #[must_use]
     pub fn is_over(&self) -> bool {
         Instant::now() >= self.at
     }
 
-    /// What is left, zero when it is over.
+    /// The remaining time, or zero.
     #[must_use]
     pub fn left(&self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 
-    /// The error that says so.
+    /// The timeout error for this deadline.
     #[must_use]
     pub const fn late(&self) -> ControlError {
         ControlError::Late(self.span)

@@ -1,9 +1,9 @@
 //! Starts a daemon that outlives the command that starts it, and waits until it is ready: through
 //! systemd where that is process 1, otherwise as a process of its own session with a log file.
 //!
-//! A detached daemon says that it is ready as it would to systemd, over a socket that this side
-//! listens on for as long as it waits. Its log is `daemon.log` under the exec root, in memory on
-//! most machines: a card is not worn by words, and the logger bounds the file's size.
+//! A detached daemon reports readiness with systemd's notify protocol, on a socket that this module
+//! listens on. It logs to `daemon.log` in the exec root, which is usually a tmpfs and so spares the
+//! SD card. The logger limits the file's size.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -30,23 +30,23 @@ const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 /// A detached daemon's log, below the exec root.
 pub(super) const LOG: &str = "daemon.log";
 
-/// How long a daemon may take until it is ready: a slow card replays a log.
+/// Startup timeout. Replaying the log from an SD card can be slow.
 const READY_WAIT: Duration = Duration::from_secs(120);
 
-/// How often the wait looks whether the daemon still lives.
+/// Interval for checking that the daemon is still alive.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// How much of the log's end is shown when the daemon ends early.
+/// Size of the log tail shown when the daemon exits early.
 const LOG_BYTES_SHOWN: u64 = 2048;
 
-/// Open files, as in `skep.service`: what programs are written for, and what they may raise it to.
+/// Soft and hard limits on open files, as in `skep.service`.
 const FILES_SOFT: u64 = 1024;
 const FILES_HARD: u64 = 1_048_576;
 
-/// How readily the kernel ends the daemon for want of memory: a container goes first.
+/// Makes the OOM killer prefer containers over the daemon.
 const OOM_SCORE: &[u8] = b"-500";
 
-/// Which daemon.
+/// Options for starting a daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DaemonOptions {
     /// The binary.
@@ -59,7 +59,7 @@ pub struct DaemonOptions {
     pub exec_root: Option<PathBuf>,
 }
 
-/// What may go wrong.
+/// Why the daemon could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Not root.
@@ -68,58 +68,46 @@ pub enum StartError {
     /// systemd did not start it.
     #[error("systemd did not start it")]
     Systemd(#[source] SystemdError),
-    /// A file or folder under the exec root.
+    /// A file operation in the exec root failed.
     #[error("cannot {doing} {path}", path = .path.display())]
     File {
-        /// What was to be done.
         doing: &'static str,
-        /// To what.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The socket that the daemon reports to.
+    /// The readiness socket failed.
     #[error("cannot make the socket on which the daemon reports")]
     Report(#[source] io::Error),
     /// The binary cannot be run.
     #[error("cannot run {exe}", exe = .exe.display())]
     Spawn {
-        /// Which binary.
         exe: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It ended before it was ready.
+    /// The daemon exited before it was ready.
     #[error("it ended with {status}: {said} (log: {log})", log = .log.display())]
     Ended {
-        /// How.
         status: ExitStatus,
-        /// The end of its log.
+        /// The tail of its log.
         said: String,
-        /// Where the rest is.
         log: PathBuf,
     },
-    /// It runs and is not ready.
+    /// The daemon is running but did not become ready in time.
     #[error(
         "it runs as process {pid} and is not ready after {} s: {said} (log: {log})",
         READY_WAIT.as_secs(), log = .log.display()
     )]
     NotReady {
-        /// Its process.
         pid: u32,
-        /// The end of its log.
+        /// The tail of its log.
         said: String,
-        /// Where the rest is.
         log: PathBuf,
     },
 }
 
 /// Starts the daemon and waits until it is ready.
-///
-/// # Errors
-/// Why it is not.
 pub fn start_daemon(options: &DaemonOptions) -> Result<(), StartError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(StartError::NotRoot);
@@ -135,18 +123,12 @@ pub fn start_daemon(options: &DaemonOptions) -> Result<(), StartError> {
 }
 
 /// Starts the daemon in a session of its own and waits until it is ready.
-///
-/// # Errors
-/// Why it is not.
 pub fn start_detached(options: &DaemonOptions) -> Result<(), StartError> {
     let exec_root = options.exec_root.as_deref().unwrap_or(Path::new(EXEC_ROOT_DEFAULT));
     detach(&options.exe, &command(options)[1..], exec_root)
 }
 
 /// Starts the program with these arguments in a session of its own and waits until it is ready.
-///
-/// # Errors
-/// Why it is not.
 pub(super) fn detach(exe: &Path, words: &[String], exec_root: &Path) -> Result<(), StartError> {
     let failed = |doing, path: &Path| {
         let path = path.to_owned();
@@ -177,7 +159,7 @@ pub(super) fn detach(exe: &Path, words: &[String], exec_root: &Path) -> Result<(
     unsafe {
         daemon.pre_exec(|| {
             set_limits();
-            // An upgrade holds signals back.
+            // An upgrade blocks signals, and the child would inherit the mask.
             SigSet::empty().thread_set_mask()?;
             nix::unistd::setsid().map(|_| ()).map_err(io::Error::from)
         });
@@ -187,8 +169,8 @@ pub(super) fn detach(exe: &Path, words: &[String], exec_root: &Path) -> Result<(
     wait_until_ready(child, &report, &log, begin)
 }
 
-/// What `skep.service` sets, as far as it is allowed: containers inherit it, so they must not
-/// depend on the shell that the daemon was started from. Runs between fork and exec.
+/// Applies the limits of `skep.service` as far as permitted. Containers inherit them, so they must
+/// not depend on the calling shell. Runs between fork and exec.
 fn set_limits() {
     let infinity = nix::libc::RLIM_INFINITY;
     for (resource, soft, hard) in [
@@ -199,11 +181,11 @@ fn set_limits() {
         if setrlimit(resource, soft, hard).is_ok() {
             continue;
         }
-        // A container's root may raise nothing.
+        // Root in a container may not be allowed to raise limits.
         if let Ok((_, hard)) = getrlimit(resource)
             && setrlimit(resource, soft.min(hard), hard).is_err()
         {
-            // What it has is as good as it gets.
+            // Keep the current limit.
         }
     }
     let flags = OFlag::O_WRONLY | OFlag::O_CLOEXEC;
@@ -211,7 +193,7 @@ fn set_limits() {
     if let Ok(file) = file
         && nix::unistd::write(&file, OOM_SCORE).is_err()
     {
-        // Only less safe.
+        // Best effort: the daemon only loses its OOM protection.
     }
 }
 
@@ -238,7 +220,7 @@ fn wait_until_ready(
     Err(StartError::NotReady { pid: child.id(), said: tail(log, begin), log: log.to_owned() })
 }
 
-/// A socket with a name that only the daemon learns.
+/// Binds a socket to a random abstract name.
 fn report_socket() -> io::Result<(UnixDatagram, String)> {
     let name = format!("skep-start-{:032x}", entropy::u128()?);
     let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
@@ -262,7 +244,7 @@ fn tail(log: &Path, begin: u64) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(log)?;
         let len = file.metadata()?.len();
-        // A log that was turned over meanwhile is shorter than where this start began.
+        // If the log was rotated meanwhile, it may be shorter than `begin`.
         let begin = if begin > len { 0 } else { begin };
         file.seek(SeekFrom::Start(begin.max(len.saturating_sub(LOG_BYTES_SHOWN))))?;
         let mut text = Vec::new();
@@ -292,7 +274,7 @@ fn command(options: &DaemonOptions) -> Vec<String> {
     words
 }
 
-/// `skep` for the daemon with the default root, another name for each other one.
+/// The unit name: `skep` for the default data root, otherwise `skep-TAG`.
 pub(super) fn unit_name(data_root: Option<&Path>) -> String {
     match data_root {
         Some(root) if root != Path::new(DATA_ROOT_DEFAULT) => {
@@ -316,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_said() {
+    fn command_omits_default_arguments() {
         let plain = DaemonOptions {
             exe: "/usr/bin/skep".into(),
             host: "unix:///run/skep/skep.sock".to_owned(),
@@ -333,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn it_has_the_limits_of_the_unit() {
+    fn detached_daemon_has_the_unit_limits() {
         let root = std::env::temp_dir().join(format!("skep-start-limits-{}", std::process::id()));
         std::fs::create_dir_all(&root).unwrap();
         let binary = root.join("binary");
@@ -345,7 +327,7 @@ mod tests {
         let said = start_detached(&options(binary.to_str().unwrap(), &root)).unwrap_err();
         let said = said.to_string();
         std::fs::remove_dir_all(&root).unwrap();
-        // A machine may refuse even root a higher limit, and a lower score.
+        // Some hosts do not let even root raise the limit or lower the score.
         let most = ["-c", "ulimit -Hn 1048576 2>/dev/null; ulimit -Hn"];
         let most = Command::new("sh").args(most).output().unwrap();
         let most = String::from_utf8(most.stdout).unwrap();
@@ -356,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_ends_early_is_quoted() {
+    fn early_exit_error_includes_the_log() {
         let root = std::env::temp_dir().join(format!("skep-start-{}", std::process::id()));
         let binary = root.join("binary");
         std::fs::create_dir_all(&root).unwrap();

@@ -1,6 +1,6 @@
-//! Runs the daemon as a unit of systemd: installs the units that the binary holds where there are
-//! none of their names, enables and starts. A unit that somebody has installed or changed is used
-//! as it is and never overwritten; one that is as skep wrote it follows the program, by the sum in its last line.
+//! Runs the daemon under systemd: installs the embedded units if they are missing, then enables and
+//! starts them. A unit that an administrator installed or edited is never overwritten. An
+//! unmodified unit, recognized by the checksum in its last line, is updated with each release.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -11,37 +11,36 @@ use std::process::{Command, Output};
 /// The daemon's unit, with the path of an installed binary in it.
 const UNIT: &str = include_str!("../../systemd/skep.service");
 
-/// The unit that has the tasks' cgroup.
+/// The unit that owns the tasks' cgroup.
 const TASKS_UNIT: &str = include_str!("../../systemd/skep-tasks.service");
 
-/// Name of the second.
 const TASKS_NAME: &str = "skep-tasks.service";
 
 /// The command in [`UNIT`] that is replaced.
 const COMMAND: &str = "/usr/local/bin/skep daemon";
 
-/// The one that tells the daemon of the system's shutdown; replaced, too.
+/// The command in [`UNIT`] that notifies the daemon of a system shutdown. Also replaced.
 const SHUTDOWN: &str = "/usr/local/bin/skep system shutdown";
 
-/// The program whose upgrade may have been cut off; replaced, too.
+/// The binary path in the unit's check for an interrupted upgrade. Also replaced.
 const UPGRADED: &str = "' /usr/local/bin/skep\n";
 
-/// What must be mounted before: the data root; replaced, too.
+/// The unit's mount dependency on the data root. Also replaced.
 const MOUNTS: &str = "RequiresMountsFor=/var/lib/skep";
 
 /// Where an administrator's units are (`systemd.unit(5)`).
 const UNIT_DIR: &str = "/etc/systemd/system";
 
-/// Begins the last line of a unit that skep has written: a sum of all before it follows.
+/// Prefix of the last line of a unit written by skep. A checksum of the preceding text follows.
 const SUM: &str = "# skep replaces this file with its next release, as long as nobody changes it: ";
 
-/// There while systemd is process 1 (`sd_booted(3)`).
+/// Exists if systemd is process 1 (`sd_booted(3)`).
 const BOOTED_DIR: &str = "/run/systemd/system";
 
 /// Lines of the journal that are shown when a start fails.
 const JOURNAL_LINES_SHOWN: &str = "5";
 
-/// What may go wrong.
+/// A failed systemd operation.
 #[derive(Debug, thiserror::Error)]
 pub enum SystemdError {
     /// `systemctl` cannot be run.
@@ -50,19 +49,15 @@ pub enum SystemdError {
     /// `systemctl` refused.
     #[error("cannot {doing} {unit}: {said} (see: journalctl -u {unit})")]
     Refused {
-        /// What was to be done.
         doing: &'static str,
-        /// To which unit.
         unit: String,
-        /// What was said.
+        /// The error output.
         said: String,
     },
     /// A unit's file cannot be written or removed.
     #[error("cannot change the unit {path}", path = .path.display())]
     Write {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -74,20 +69,20 @@ pub fn is_booted() -> bool {
     Path::new(BOOTED_DIR).is_dir()
 }
 
-/// Whether systemd is taking the whole system down, not only a unit: it says `stopping` from the moment
-/// on that the jobs of `shutdown.target` are queued (`systemctl(1)`). Where nobody can tell, it is not.
+/// Whether the whole system is shutting down. systemd reports `stopping` once the jobs of
+/// `shutdown.target` are queued (`systemctl(1)`). False if unknown.
 #[must_use]
 pub fn is_stopping() -> bool {
-    // What it exits with tells of failed units, too.
+    // Ignore the exit status, which also reflects failed units.
     let said = is_booted().then(|| run("systemctl", &["is-system-running"]));
     said.and_then(Result::ok).is_some_and(|said| said.stdout.trim_ascii() == b"stopping")
 }
 
-/// Starts the daemon's unit and waits until the daemon is ready. `name` is the unit's without its
-/// ending, `command` the binary and its arguments, `host` the daemon's socket.
+/// Starts the daemon's unit and waits for readiness. `name` is the unit name without suffix,
+/// `command` the binary and its arguments, and `host` the daemon's socket.
 ///
 /// # Errors
-/// When a unit cannot be written, or does not start: with what the daemon said last.
+/// If a unit cannot be written or does not start. Includes the daemon's last log lines.
 pub fn start(
     name: &str,
     command: &[String],
@@ -122,11 +117,11 @@ fn service(cgroups: &str) -> Option<String> {
     names.map(|(_, name)| name).find(|name| name.ends_with(".service")).map(str::to_owned)
 }
 
-/// Brings the unit that runs this process, and the tasks' one, to what this release would write, where they are
-/// as an earlier one wrote them. They are used from the next start on.
+/// Updates this process's unit and the tasks' unit to this release, unless they were edited. Takes
+/// effect at the next start.
 ///
 /// # Errors
-/// When one cannot be written, or systemd not be told.
+/// If a unit cannot be written or systemd cannot reload.
 pub fn renew() -> Result<(), SystemdError> {
     let Some(unit) = unit_of(std::process::id()) else { return Ok(()) };
     let mut changed = false;
@@ -143,18 +138,18 @@ pub fn renew() -> Result<(), SystemdError> {
     if changed { systemctl("reload the units for", &["daemon-reload"], &unit) } else { Ok(()) }
 }
 
-/// A unit's text with the line that tells whether somebody has changed it.
+/// Appends the checksum line to a unit.
 fn summed(text: &str) -> String {
     format!("{text}{SUM}{:08x}\n", crc32fast::hash(text.as_bytes()))
 }
 
-/// The text before that line, if it is as it was written.
+/// The text before the checksum line, if the checksum matches.
 fn unchanged(text: &str) -> Option<&str> {
     let (text, _) = text.rsplit_once(SUM).filter(|(before, _)| summed(before) == text)?;
     Some(text)
 }
 
-/// This release's unit for the daemon of another release's.
+/// Regenerates a unit for this release, preserving its command, socket and data root.
 fn renewed(old: &str) -> Option<String> {
     let value = |key| old.lines().find_map(|line| line.strip_prefix(key));
     let command = value("ExecStart=")?;
@@ -175,15 +170,16 @@ fn first_word(command: &str) -> Option<usize> {
     Some(end + 2)
 }
 
-/// Starts a unit again and waits until its daemon is ready.
+/// Restarts a unit and waits until its daemon is ready.
 ///
 /// # Errors
-/// With what the daemon said last.
+/// If the restart fails. Includes the daemon's last log lines.
 pub fn restart(unit: &str) -> Result<(), SystemdError> {
     systemctl("restart", &["restart", unit], unit).map_err(|error| with_journal(error, unit))
 }
 
-/// Stops a daemon's unit for good and removes its file, and the tasks' unit with the last one.
+/// Disables, stops and removes a daemon's unit. Also removes the tasks' unit if no other unit needs
+/// it.
 ///
 /// # Errors
 /// When systemd refuses or a file cannot be removed.
@@ -191,7 +187,7 @@ pub fn remove(unit: &str) -> Result<(), SystemdError> {
     systemctl("disable", &["disable", "--now", "--quiet", unit], unit)?;
     remove_file(unit)?;
     let others = fs::read_dir(UNIT_DIR).into_iter().flatten().flatten();
-    // Daemons with other data roots hang on it, too.
+    // Daemons with other data roots also depend on the tasks' unit.
     let needs_tasks = |path: &Path| {
         !path.ends_with(TASKS_NAME)
             && fs::read_to_string(path).is_ok_and(|text| text.contains(TASKS_NAME))
@@ -201,14 +197,15 @@ pub fn remove(unit: &str) -> Result<(), SystemdError> {
         remove_file(TASKS_NAME)?;
     }
     systemctl("reload the units without", &["daemon-reload"], unit)?;
-    // Its file refuses that by hand, and is gone now.
+    // The unit file refuses a manual stop, so stop it only after removing the file.
     if last && property(TASKS_NAME, "ActiveState")? != "inactive" {
         systemctl("stop", &["stop", TASKS_NAME], TASKS_NAME)?;
     }
     Ok(())
 }
 
-/// The same for a unit, named without its ending, whose daemon does not run; none is fine.
+/// Like [`remove`], for the unit of a stopped daemon. `name` has no suffix. Succeeds if there is no
+/// such unit.
 ///
 /// # Errors
 /// As [`remove`].
@@ -276,7 +273,7 @@ fn systemctl(doing: &'static str, args: &[&str], unit: &str) -> Result<(), Syste
     Err(SystemdError::Refused { doing, unit: unit.to_owned(), said })
 }
 
-/// Puts what the daemon said last in the place of systemctl's "see the journal".
+/// Replaces systemctl's "see the journal" with the daemon's last log lines.
 fn with_journal(error: SystemdError, unit: &str) -> SystemdError {
     let args = ["-u", unit, "-n", JOURNAL_LINES_SHOWN, "-o", "cat", "--no-pager", "-q"];
     match (error, run("journalctl", &args)) {
@@ -297,12 +294,12 @@ fn run(program: &str, args: &[&str]) -> Result<Output, SystemdError> {
 fn unit_text(command: &[String], data_root: &Path, host: &str) -> String {
     let words: Vec<String> = command.iter().map(|word| quoted(word)).collect();
     let program = words.first().cloned().unwrap_or_default();
-    // Not a command line: a dollar is one there.
+    // This is not a command line, so `$` is not escaped.
     let mounts = quoted(&data_root.display().to_string()).replace("$$", "$");
     filled(&words.join(" "), &program, &quoted(host), &mounts)
 }
 
-/// The daemon's unit with these words, each quoted as its line wants it.
+/// Fills in the unit template. The values must already be quoted.
 fn filled(command: &str, program: &str, host: &str, mounts: &str) -> String {
     UNIT.replace(COMMAND, command)
         .replace(SHUTDOWN, &format!("{program} -H {host} system shutdown"))
@@ -310,7 +307,7 @@ fn filled(command: &str, program: &str, host: &str, mounts: &str) -> String {
         .replace(MOUNTS, &format!("RequiresMountsFor={mounts}"))
 }
 
-/// A word of a unit's command line (`systemd.service(5)`, "Command lines").
+/// Quotes an argument for a unit's command line (`systemd.service(5)`, "Command lines").
 fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-=:,@+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -352,7 +349,7 @@ mod tests {
         let words = ["/opt/my \"daemon\" x/skep", "daemon"].map(str::to_owned);
         let odd = unit_text(&words, Path::new("/a"), "unix:///run/x.sock");
         assert_eq!(renewed(&odd).as_deref(), Some(&*odd));
-        // The next release finds all of it again.
+        // Regenerating the unit preserves all values.
         assert_eq!(renewed(&text).as_deref(), Some(&*text));
         assert_eq!(unchanged(&summed(&text)), Some(&*text));
         assert_eq!(unchanged(&summed(&text).replace("Restart=always", "Restart=no")), None);
@@ -372,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_units_keep_what_the_design_rests_on() {
+    fn units_have_the_required_settings() {
         for line in [
             "Type=notify",
             "KillMode=process",
@@ -384,7 +381,7 @@ mod tests {
             assert!(UNIT.lines().any(|found| found == line), "{line}");
         }
         assert!(UNIT.contains("\nAfter=network.target "), "it begins after the network");
-        // And needs neither that nor the right time.
+        // The units must not require the network or time synchronization.
         for line in UNIT.lines().chain(TASKS_UNIT.lines()) {
             let needs = ["Wants=", "Requires=", "BindsTo="].iter().any(|it| line.starts_with(it));
             assert!(!needs || line == "Requires=skep-tasks.service", "{line}");

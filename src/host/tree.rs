@@ -1,8 +1,8 @@
-//! Removes directory trees of any depth that somebody else made.
+//! Removes untrusted directory trees of any depth.
 //!
-//! Layers and containers may nest directories far deeper than there are descriptors or stack for, so
-//! nothing recurses here (the standard library's `remove_dir_all` does, with a descriptor for each
-//! level): a directory that is not empty is renamed up to the top of the tree first.
+//! Layers and containers can nest directories deeply enough to exhaust descriptors or the stack in
+//! `remove_dir_all`, which recurses. This module instead renames each non-empty directory to the
+//! top of the tree first.
 
 use std::ffi::OsString;
 use std::fs;
@@ -10,11 +10,10 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// Removes `path`, whatever it is; nothing there is fine. Symbolic links are never followed.
+/// Removes `path`, whatever its type. Succeeds if it does not exist. Never follows symlinks.
 ///
 /// # Errors
-/// When something does not let itself be removed, a mount for example. What was removed by then is
-/// gone, and calling again goes on from there.
+/// If an entry such as a mount point cannot be removed. Calling again resumes.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => {}
@@ -36,7 +35,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Unlinks what is in `directory` and moves its directories up to `top`; gives their new names.
+/// Unlinks the files in `directory` and moves its subdirectories to `top`. Returns their new paths.
 fn empty_out(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<Vec<PathBuf>> {
     let mut nested = Vec::new();
     let items = match fs::read_dir(directory) {
@@ -64,7 +63,7 @@ fn empty_out(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<Vec<
     Ok(nested)
 }
 
-/// What somebody else removed meanwhile is gone all the same.
+/// Treats an already removed entry as success.
 fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -84,7 +83,7 @@ fn lift(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<PathBuf> 
                 return Ok(target);
             }
             Err(e) => return Err(e),
-            // A name of the tree itself; the next number will do.
+            // The tree already uses this name. Try the next number.
             Ok(_) => {}
         }
     }

@@ -1,7 +1,7 @@
-//! Takes skep off a machine that is in no swarm any more: daemon, units, state and program.
+//! Uninstalls skep from a host that has left its swarm: daemon, units, state and binary.
 //!
-//! Only what skep makes is removed from its folders; a folder that holds something else stays with it.
-//! Other daemons on the machine keep what they need: their folders, and the program where it is theirs.
+//! Removes only entries that skep creates, so a directory with other content stays. Other daemons
+//! on the host keep their directories, and the binary if they use it.
 
 use std::fs;
 use std::io;
@@ -18,10 +18,10 @@ use super::upgrade::leftovers;
 use super::{cgroup_home, mount_table, start, systemd};
 use crate::base::chain;
 
-/// In each folder that was a data root; last of all removed, so that a removal that failed can be repeated.
+/// Marks a directory as a data root. Removed last, so that a failed uninstall can be retried.
 const LOCK: &str = "lock";
 
-/// What is in a data root and in an exec root.
+/// The entries of a data root and of an exec root.
 const DATA: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
 const EXEC: [&str; 18] = [
     "api.sock",
@@ -52,21 +52,18 @@ const LOCAL_COMPLETIONS: [&str; 3] = [
     "/etc/fish/completions/skep.fish",
 ];
 
-/// What may go wrong.
+/// Why the uninstall failed.
 #[derive(Debug, thiserror::Error)]
 pub enum UninstallError {
-    /// The daemon.
+    /// The running daemon could not be removed.
     #[error(transparent)]
     Daemon(#[from] InstalledError),
-    /// The unit of one that does not run.
+    /// The unit of a stopped daemon could not be removed.
     #[error(transparent)]
     Systemd(#[from] SystemdError),
-    /// A file or folder.
     #[error("cannot remove {path}", path = .path.display())]
     File {
-        /// Which.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -84,9 +81,6 @@ pub enum Binary {
 }
 
 /// Removes the daemon, its data and the binary. May be repeated after a failure.
-///
-/// # Errors
-/// What cannot be removed.
 pub fn uninstall(
     data_root: &Path,
     exec_root: &Path,
@@ -95,7 +89,7 @@ pub fn uninstall(
 ) -> Result<Binary, UninstallError> {
     match daemon {
         Some(daemon) => daemon.remove()?,
-        // Its unit may wait for the next boot.
+        // A unit may still be enabled for the next boot.
         None => {
             systemd::remove_installed(&start::unit_name(Some(data_root)))?;
             if data_root.join("node/identity").exists() {
@@ -103,12 +97,12 @@ pub fn uninstall(
             }
         }
     }
-    // That of one that does not run is a guess, and may be another's.
+    // The exec root of a stopped daemon is a guess and may belong to another daemon.
     if lock::holder_of(exec_root).is_none() && !installed::has_left_something(exec_root) {
         empty(exec_root, &EXEC)?;
     }
     cgroup_home::remove(data_root);
-    // A folder that was named by mistake may have images and volumes of its owner's.
+    // A directory named by mistake may contain unrelated `images` and `volumes`.
     if data_root.join(LOCK).exists() {
         empty(data_root, &DATA)?;
     }
@@ -127,9 +121,9 @@ pub fn uninstall(
     Ok(Binary::Removed)
 }
 
-/// Removes the packet rules and links of a daemon that has not ended in order. Without `nft` nobody can;
-/// they go with the next start of the machine. Its exec root may not be known: tasks that run, which alone
-/// need that, there are none.
+/// Removes the firewall rules and interfaces of a daemon that did not shut down cleanly. Without
+/// `nft`, they remain until the next reboot. The exec root may be unknown, but only running tasks
+/// need it and there are none.
 fn take_off_network(data_root: &Path) {
     let config = NetConfig {
         data_root: data_root.to_owned(),
@@ -155,9 +149,8 @@ fn empty(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
     Ok(())
 }
 
-/// Detaches what is mounted at this folder of a root and below: root file systems and namespaces of tasks whose
-/// daemon could not clean up, and whatever a user has mounted there, which keeps what it holds. A link is only
-/// removed: what it leads to is elsewhere.
+/// Detaches all mounts at or below `root/name`: leftover root file systems and namespaces of tasks,
+/// and user mounts, whose content is thereby preserved. Does not follow a symlink.
 fn detach_below(root: &Path, name: &str) -> io::Result<()> {
     let folder = match fs::canonicalize(root) {
         Ok(root) => root.join(name),
@@ -167,7 +160,7 @@ fn detach_below(root: &Path, name: &str) -> io::Result<()> {
     if fs::symlink_metadata(&folder).is_ok_and(|it| it.is_symlink()) {
         return Ok(());
     }
-    // The last one hides those before it.
+    // Unmount in reverse order, because later mounts hide earlier ones.
     for point in mount_table::mounted()?.iter().rev().filter(|it| it.starts_with(&folder)) {
         umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
     }
@@ -188,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_folder_that_was_a_data_root_is_emptied() {
+    fn only_a_real_data_root_is_emptied() {
         let dir = std::env::temp_dir().join(format!("skep-uninstall-{}", std::process::id()));
         let (data, program) = (dir.join("data"), dir.join("skep"));
         let remove = || {

@@ -1,9 +1,9 @@
-//! Puts another program in the daemon's place. Containers and connections go on; where the new program
-//! does not get ready, the old one is put back.
+//! Replaces the daemon's binary while containers and connections keep running. Rolls back if the
+//! new binary does not become ready.
 //!
-//! The file that is there is never written to, only renamed over: whoever starts it at any moment gets
-//! one of the two, whole. Until the new one is ready the old one is kept beside it, as `NAME.before-upgrade`.
-//! Where the power goes in between, `skep.service` finds that without [`MARK`], and puts it back.
+//! The binary is replaced by an atomic rename. The old one is kept as `NAME.before-upgrade` until
+//! the new one is ready. After a power cut, `skep.service` finds that file without [`MARK`] and
+//! restores it.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -21,16 +21,16 @@ use super::systemd;
 use crate::base::chain;
 use crate::model::schema::BASE_LEVEL;
 
-/// Tells the unit, which knows this path, that an upgrade is going on; gone after a power cut. Who upgrades
-/// has it locked.
+/// Tells the unit, which hardcodes this path, that an upgrade is in progress. Does not survive a
+/// reboot. The upgrading process holds a lock on it.
 const MARK: &str = "/run/skep-upgrade";
 
-/// What the program before and the one to come are called meanwhile; the unit knows the first. Nobody else calls
-/// anything so.
+/// Suffixes of the old and new binary during an upgrade, used for nothing else. The unit hardcodes
+/// the first.
 const OLD: &str = ".before-upgrade";
 const NEW: &str = ".upgrade";
 
-/// How long a program may take to tell its version.
+/// Timeout for querying a binary's version.
 const VERSION_LIMIT: Duration = Duration::from_secs(30);
 
 /// Makes skep print the highest feature level that it supports, or the level that a data root needs.
@@ -39,26 +39,21 @@ pub const LEVEL_FLAG: &str = "--feature-level";
 /// The start of the output of `--version`.
 const VERSION_HEAD: &str = "skep version ";
 
-/// Why nothing was replaced, or the old program runs again.
+/// Why an upgrade was rejected or rolled back.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
-    /// A step on a file.
+    /// A file operation failed.
     #[error("cannot {doing} {path}", path = .path.display())]
     File {
-        /// What was to be done.
         doing: &'static str,
-        /// To what.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It is not skep, or made for another kind of machine.
+    /// The file is not skep, or is built for another architecture.
     #[error("{path} is no skep for this machine: {why}", path = .path.display())]
     NotSkep {
-        /// The file.
         path: PathBuf,
-        /// What it did.
         why: String,
     },
     /// The binary cannot read this node's data.
@@ -75,30 +70,24 @@ pub enum UpgradeError {
         /// The level of the data.
         needed: u32,
     },
-    /// The step that must not be interrupted would be.
+    /// Signals could not be blocked for the critical section.
     #[error("cannot hold back signals")]
     Signals(#[source] io::Error),
-    /// The new one did not get ready.
+    /// The new binary did not become ready and was rolled back.
     #[error("skep {new} did not get ready, and skep {old} runs again")]
     TakenBack {
-        /// What was tried.
         new: String,
-        /// What runs.
         old: String,
-        /// Why.
         #[source]
         source: InstalledError,
     },
-    /// And the old one did not either.
+    /// Neither the new nor the restored binary became ready.
     #[error(
         "skep {new} did not get ready, and skep {old} is back in its place and does not start either"
     )]
     Down {
-        /// What was tried.
         new: String,
-        /// What is there.
         old: String,
-        /// Why it does not start.
         #[source]
         source: InstalledError,
     },
@@ -107,16 +96,15 @@ pub enum UpgradeError {
 /// The versions before and after.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upgraded {
-    /// Before.
     pub old: String,
-    /// Now.
     pub new: String,
 }
 
-/// Puts `file` in the place of `program` and starts the daemon again, where one runs.
+/// Replaces `program` with `file` and restarts the daemon if it is running.
 ///
 /// # Errors
-/// When `file` is no skep for this machine, does not support `data_level`, or does not get ready.
+/// If `file` is not a skep binary for this host, does not support `data_level`, or does not become
+/// ready.
 pub fn upgrade(
     file: &Path,
     program: &Path,
@@ -124,12 +112,12 @@ pub fn upgrade(
     data_level: u32,
 ) -> Result<Upgraded, UpgradeError> {
     let (fresh, old) = (beside(program, NEW), beside(program, OLD));
-    // Also where no daemon runs just now: systemd may start one at any moment.
+    // Set even if no daemon is running, because systemd may start one at any time.
     let _mark = systemd::is_booted().then(Mark::set).transpose()?;
     let (new, before) = match prepare(file, program, &fresh, &old, data_level) {
         Ok(versions) => versions,
         Err(error) => {
-            // On a full disk it matters; why there is no upgrade matters more.
+            // Free the disk space, but return the original error.
             if let Err(stays) = remove(&fresh) {
                 log::warn!("{}", chain::text(&stays));
             }
@@ -146,13 +134,13 @@ pub fn upgrade(
         });
     }
     remove(&old)?;
-    // With the old program there a start of the machine would take this upgrade back.
+    // If the old binary reappeared, the next boot would roll back the upgrade.
     sync_folder_of(program).map_err(failed("write the folder of", program))?;
     Ok(Upgraded { old: before, new })
 }
 
-/// This program's daemon is ready. Where an upgrade to it was ended by force, nobody else removes the program
-/// before it, and the next boot would take it for the better one.
+/// Called once the daemon is ready. Removes the old binary left by a killed upgrade, which the next
+/// boot would otherwise restore.
 pub fn settle() {
     let Ok(program) = std::env::current_exe() else { return };
     let old = beside(&program, OLD);
@@ -161,7 +149,7 @@ pub fn settle() {
         return;
     }
     let removed = remove(&old).and_then(|()| {
-        // With it there the next boot would take the upgrade back.
+        // If the old binary reappeared, the next boot would roll back the upgrade.
         sync_folder_of(&program).map_err(failed("write the folder of", &program))?;
         remove(Path::new(MARK))
     });
@@ -170,7 +158,7 @@ pub fn settle() {
     }
 }
 
-/// [`MARK`], as long as this is held.
+/// Guard that locks [`MARK`] and removes it on drop.
 struct Mark(#[expect(dead_code, reason = "it is locked")] File);
 
 impl Mark {
@@ -178,7 +166,7 @@ impl Mark {
         loop {
             let made = File::create(MARK).and_then(|mark| mark.lock().map(|()| Self(mark)));
             let mark = made.map_err(failed("write", Path::new(MARK)))?;
-            // Another upgrade may have had it, and taken it away.
+            // Another upgrade may have removed the file while this one waited for the lock.
             if Path::new(MARK).exists() {
                 return Ok(mark);
             }
@@ -194,7 +182,8 @@ impl Drop for Mark {
     }
 }
 
-/// Copies the new program to `fresh` and links the present one to `old`; the versions of both.
+/// Copies the new binary to `fresh` and hard-links the current one to `old`. Returns the new and
+/// old versions.
 fn prepare(
     file: &Path,
     program: &Path,
@@ -213,14 +202,14 @@ fn prepare(
     Ok(versions)
 }
 
-/// From here on only this process can put the old program back: neither a closed terminal nor a key ends it
-/// before that is decided.
+/// Blocks termination signals. From here on only this process can roll back, so a hangup or Ctrl-C
+/// must not kill it.
 fn finish_whatever_comes() -> Result<(), UpgradeError> {
     let signals: SigSet = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM].into_iter().collect();
     signals.thread_block().map_err(|errno| UpgradeError::Signals(errno.into()))
 }
 
-/// What an upgrade that was cut off has left beside a program.
+/// The files that an interrupted upgrade may leave next to a binary.
 pub(super) fn leftovers(program: &Path) -> [PathBuf; 2] {
     [NEW, OLD].map(|ending| beside(program, ending))
 }
@@ -236,7 +225,7 @@ fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Upgrade
     move |source| UpgradeError::File { doing, path, source }
 }
 
-/// A whole copy that is on the disk, as a program for all.
+/// Copies a file, makes it executable for all and syncs it.
 fn copy(from: &Path, to: &Path) -> Result<(), UpgradeError> {
     let mut source = File::open(from).map_err(failed("open", from))?;
     remove(to)?;
@@ -248,7 +237,7 @@ fn copy(from: &Path, to: &Path) -> Result<(), UpgradeError> {
     copied.map_err(failed("write", to))
 }
 
-/// Renames over what is there, for good.
+/// Renames and syncs the directory.
 fn put(from: &Path, to: &Path) -> Result<(), UpgradeError> {
     fs::rename(from, to).and_then(|()| sync_folder_of(to)).map_err(failed("replace", to))
 }
@@ -264,7 +253,7 @@ fn remove(path: &Path) -> Result<(), UpgradeError> {
     }
 }
 
-/// Asks a program for its version; `name` is what the user calls it.
+/// Queries a binary's version. `name` is the path shown in errors.
 fn version(program: &Path, name: &Path) -> Result<String, UpgradeError> {
     let refused = |why| UpgradeError::NotSkep { path: name.to_owned(), why };
     let said = match child::run(Command::new(program).arg("--version"), b"", VERSION_LIMIT) {
@@ -297,7 +286,7 @@ mod tests {
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// Another test may fork while a file is open for writing here; the kernel runs none such.
+    /// Retries on ETXTBSY, which occurs if another test forks while the file is open for writing.
     fn tried(file: &Path, program: &Path) -> Result<Upgraded, UpgradeError> {
         loop {
             match upgrade(file, program, None, BASE_LEVEL) {
@@ -308,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_replaced_whole_and_only_by_a_skep() {
+    fn binary_is_replaced_atomically_and_only_by_skep() {
         let dir = std::env::temp_dir().join(format!("skep-upgrade-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let (own, new, other) = (dir.join("skep"), dir.join("download"), dir.join("other"));
@@ -319,12 +308,12 @@ mod tests {
         fs::write(&other, b"\x7fELF\x02\x01\x01 of another machine").unwrap();
         assert!(matches!(tried(&other, &own), Err(UpgradeError::NotSkep { .. })));
         assert!(tried(&dir.join("none"), &own).is_err());
-        // A folder can be opened and not be read, as a file on a card that fails, or a copy to a full one.
+        // A directory opens but cannot be read, which simulates a failing or full disk.
         assert!(tried(&dir, &own).unwrap_err().to_string().starts_with("cannot write"));
         assert!(!dir.join("skep.upgrade").exists(), "a part of a copy stays");
         assert!(fs::read_to_string(&own).unwrap().contains("version 1"));
         program(&new, "skep version 2");
-        // What was downloaded need not be a program yet.
+        // The download need not be executable.
         fs::set_permissions(&new, fs::Permissions::from_mode(0o644)).unwrap();
         let done = tried(&new, &own).unwrap();
         assert_eq!((done.old.as_str(), done.new.as_str()), ("1", "2"));

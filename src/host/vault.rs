@@ -1,16 +1,17 @@
-//! The keys of a manager that locks itself: those of its log and of its certificate.
+//! Autolock: encrypts a manager's Raft log key and certificate key at rest.
 //!
-//! Both are sealed with a secret that is drawn when the lock is turned on. One small file, `node/vault`,
-//! holds that secret, sealed with the unlock key; so another unlock key is one file replaced. Not here: when
-//! the lock is on, and with which key; the store says it, in a resource whose version is kept beside.
+//! Both keys are sealed with a random secret generated when autolock is enabled. `node/vault` holds
+//! that secret, sealed with the unlock key, so rotating the unlock key replaces one file. The
+//! autolock setting and the unlock key come from a resource in the store, whose version the file
+//! also records.
 //!
 //! ```text
 //! on    vault: secret sealed with the key      then both keys are sealed with the secret
 //! key   vault: secret sealed with the new key
 //! off   vault: secret open                     then both keys are opened, then vault: no secret
 //! ```
-//! **Invariant:** whatever step a crash comes behind, what the vault holds opens both keys, sealed or not,
-//! and the next start or the next word of the store does the steps that are left.
+//! **Invariant:** after a crash at any step, the vault's content opens both keys, sealed or not.
+//! The next start or store update completes the remaining steps.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,10 +32,11 @@ const VERSION: u16 = 1;
 
 const PURPOSE: &[u8] = b"skep vault 1";
 
-/// The file.
+/// The content of `node/vault`.
 #[derive(Serialize, Deserialize)]
 enum File {
-    /// As of this version of the resource; with a secret while keys may be sealed with it still.
+    /// Autolock is off as of this resource version. The secret is retained while keys may still be
+    /// sealed.
     Off {
         version: u64,
         secret: Option<[u8; 32]>,
@@ -45,7 +47,7 @@ enum File {
     },
 }
 
-/// Why keys cannot be had or kept.
+/// Why keys cannot be read or persisted.
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
     /// The vault's own file.
@@ -59,12 +61,12 @@ pub enum VaultError {
     Credentials(#[from] CredentialsError),
 }
 
-/// What a node finds at its start.
+/// The state of the vault at startup.
 #[derive(Debug)]
 pub enum Found {
     /// Its keys can be read.
     Open(Vault),
-    /// They cannot, without the unlock key.
+    /// The unlock key is needed.
     Locked(Locked),
 }
 
@@ -76,20 +78,20 @@ pub struct Locked {
     secret: Sealed,
 }
 
-/// What became of the lock.
+/// How the autolock setting changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turned {
-    /// It is as it was.
+    /// Unchanged.
     Nothing,
     /// The node will need its key after a restart.
     On,
-    /// It will not any more.
+    /// The node no longer needs an unlock key.
     Off,
-    /// It will need another one.
+    /// The unlock key changed.
     Rotated,
 }
 
-/// A vault whose keys can be read. Clones are one.
+/// An unlocked vault. Clones share state.
 #[derive(Clone, Debug)]
 pub struct Vault {
     data: DataRoot,
@@ -99,16 +101,16 @@ pub struct Vault {
 #[derive(Debug, Default)]
 struct State {
     version: u64,
-    /// What keys may be sealed with.
+    /// The secret that keys may be sealed with.
     secret: Option<Secret>,
-    /// The lock is on, with this key.
+    /// The unlock key, if autolock is on.
     key: Option<UnlockKey>,
-    /// A step may be left to be done.
+    /// A transition may be incomplete.
     unsettled: bool,
 }
 
 impl State {
-    /// What seals a key that is written.
+    /// The secret for sealing newly written keys, if autolock is on.
     fn sealing(&self) -> Option<&Secret> {
         self.secret.as_ref().filter(|_| self.key.is_some())
     }
@@ -118,7 +120,7 @@ fn path(data: &DataRoot) -> PathBuf {
     data.node().join("vault")
 }
 
-/// Forgets what seals the keys, which go with it.
+/// Deletes the vault file, which makes any sealed keys unreadable.
 ///
 /// # Errors
 /// When the file cannot be removed.
@@ -127,7 +129,7 @@ pub fn remove(data: &DataRoot) -> Result<(), LedgerError> {
 }
 
 impl Vault {
-    /// What there is of a node that is in a swarm.
+    /// Loads the vault of a node that is in a swarm.
     ///
     /// # Errors
     /// When a file cannot be read.
@@ -148,7 +150,7 @@ impl Vault {
                 let worker =
                     shown.is_some_and(|it| !it.sealed && it.verified.identity.role == Role::Worker);
                 if worker {
-                    // It was a manager; its log goes, and with it all that was sealed.
+                    // The node was demoted. Its log is discarded, so nothing sealed remains.
                     remove(data)?;
                     return Ok(open(State::default()));
                 }
@@ -157,10 +159,11 @@ impl Vault {
         }
     }
 
-    /// Does what a version of the store's resource says; an older one than the last says nothing.
+    /// Applies the store's autolock setting at `version`. Ignores versions that are not newer than
+    /// the last.
     ///
     /// # Errors
-    /// When a file cannot be written: what is left is done the next time.
+    /// If a file cannot be written. The next call completes the remaining steps.
     pub fn turn(&self, version: u64, key: Option<&UnlockKey>) -> Result<Turned, VaultError> {
         let mut state = self.state();
         if state.unsettled {
@@ -191,7 +194,7 @@ impl Vault {
         Ok(turned)
     }
 
-    /// Does the steps that an earlier run has left.
+    /// Completes an interrupted transition.
     ///
     /// # Errors
     /// As [`Self::turn`].
@@ -213,20 +216,20 @@ impl Vault {
         Ok(())
     }
 
-    /// The node is a manager no more: nothing of it is locked.
+    /// Unseals the credentials and removes the vault after a demotion.
     ///
     /// # Errors
     /// When a file cannot be written; then the node needs its key after a restart.
     pub fn give_up(&self) -> Result<(), VaultError> {
         let mut state = self.state();
-        // It may have become a manager again by now.
+        // The node may have been promoted again by now.
         Credentials::reseal(self.data.path(), state.secret.as_ref(), false)?;
         remove(&self.data)?;
         *state = State::default();
         Ok(())
     }
 
-    /// The key of the node's log; made where there is no log.
+    /// The Raft log key, which is created if there is no log.
     ///
     /// # Errors
     /// When it cannot be read or written.
@@ -236,7 +239,7 @@ impl Vault {
         Ok(key::open_key(&self.data.raft(), state.secret.as_ref(), seal)?)
     }
 
-    /// What the node proves itself with.
+    /// The node's certificate and key.
     ///
     /// # Errors
     /// As [`Credentials::read`].
@@ -244,7 +247,7 @@ impl Vault {
         Credentials::read(self.data.path(), self.state().secret.as_ref())
     }
 
-    /// Makes them durable.
+    /// Persists the credentials, sealed if autolock is on.
     ///
     /// # Errors
     /// As [`Credentials::write`].
@@ -263,7 +266,7 @@ impl Vault {
 }
 
 impl Locked {
-    /// Opens it, if the key is the one that it was locked with last.
+    /// Unlocks the vault if `key` is the latest unlock key.
     #[must_use]
     pub fn open(&self, key: &UnlockKey) -> Option<Vault> {
         let opened = Secret::new(key.0).open(PURPOSE, b"", &self.secret)?;

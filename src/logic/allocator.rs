@@ -1,15 +1,14 @@
-//! Addresses of tasks and published ports of services.
+//! Allocates task addresses, virtual IPs and published ports.
 //!
-//! A lease is what the store's objects say: an address is taken while any task holds it or any
-//! service has it as its virtual one, a port while any service does. Nothing is remembered here, so
-//! nothing can be leaked or undone wrongly.
+//! Leases are derived from the store: an address is taken while a task or a service's virtual IP
+//! holds it, and a port while a service does. The allocator has no state of its own, so nothing can
+//! leak or be released wrongly.
 //!
-//! Every task has an address on the `ingress` network when it publishes a port through it, else on
-//! `docker_gwbridge`, which Docker, too, gives every task that needs a way out; and one more on each
-//! network that it is attached to; one that is on internal networks only has no way out and no such
-//! address. One on its node's own network has that address as well, and does not use it: who holds none is
-//! gone from its node. A task keeps its addresses when it has ended, until its worker
-//! says that nothing of it is left on the node: only then may another task have them.
+//! A task gets an address on `ingress` if it publishes a port there, and otherwise on
+//! `docker_gwbridge` for outbound traffic, as in Docker. It also gets one on each attached network.
+//! A task attached only to internal networks gets no outbound address. A host-network task gets one
+//! but does not use it, because holding no address means that a task is gone from its node. An
+//! exited task keeps its addresses until its worker reports that it has been cleaned up.
 
 pub mod subnets;
 
@@ -32,19 +31,16 @@ pub const INGRESS: &str = "ingress";
 /// Addresses at the start of a subnet that no task gets: the network's own.
 const RESERVED_AT_START: u32 = 1;
 
-/// Why a port cannot be had. `Display` is swarm's text.
+/// Why a port cannot be allocated. `Display` matches swarm's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
     /// Another service holds it.
     #[error("port '{port}' is already in use by service '{name}' ({id}) as {kind}")]
     Taken {
-        /// The port.
         port: u16,
-        /// Name of its holder.
         name: String,
-        /// Id of its holder.
         id: ServiceId,
-        /// How it holds it.
+        /// The publish mode, as text.
         kind: &'static str,
     },
     /// All of [`DYNAMIC_PORTS`] are taken.
@@ -52,7 +48,7 @@ pub enum PortError {
     Exhausted,
 }
 
-/// The ports of a service as leased: those that `old` had stay, dynamic ones are picked.
+/// Allocates a service's ports. Preserves those in `old` and picks the dynamic ones.
 ///
 /// # Errors
 /// When a port is taken by another service, or none is left to pick.
@@ -70,7 +66,7 @@ pub fn ports(
         {
             return Err(error);
         }
-        // What it has it keeps, whoever came there later.
+        // A service keeps a port it already has, even if a node picked that number later.
         if !old.iter().any(|had| had.collides(port))
             && let Some(error) = picked_by_node(store, port, id)
         {
@@ -78,12 +74,12 @@ pub fn ports(
         }
         leased.push(port.clone());
     }
-    // Another service's host-mode port is taken, too: its tasks may come to any node.
+    // Another service's host-mode port also counts as taken, because its tasks may run on any node.
     let taken = |leased: &[Port], wanted: &Port| {
         let mut held = others().flat_map(|service| &service.ports).chain(leased);
         held.any(|held| held.collides(wanted))
     };
-    // What was there goes first, so that no new port takes its number.
+    // Assign previous ports first, so that no new port takes their numbers.
     for keep in [true, false] {
         for at in 0..leased.len() {
             let mut port = leased[at].clone();
@@ -112,8 +108,8 @@ pub fn ports(
     Ok(leased)
 }
 
-/// Two services cannot have a port when either publishes it on every node (swarmkit
-/// `controlapi.checkPortConflicts`); two host-mode ports are the scheduler's business.
+/// Two services cannot share a port if either publishes it on every node (swarmkit
+/// `controlapi.checkPortConflicts`). The scheduler handles conflicts between host-mode ports.
 fn conflict(port: &Port, service: &Service) -> Option<PortError> {
     let held = service
         .ports
@@ -128,7 +124,7 @@ fn conflict(port: &Port, service: &Service) -> Option<PortError> {
     Some(PortError::Taken { port: port.published, name, id, kind })
 }
 
-/// A node has picked this number for a task of another service, and would have both.
+/// Detects a conflict with a host port that a node picked for another service's task.
 fn picked_by_node(store: &Store, port: &Port, id: ServiceId) -> Option<PortError> {
     if port.mode == PublishMode::Host || !OPEN_PORTS.contains(&port.published) {
         return None;
@@ -142,25 +138,22 @@ fn picked_by_node(store: &Store, port: &Port, id: ServiceId) -> Option<PortError
     Some(PortError::Taken { port: port.published, name, id, kind: "a host-published port" })
 }
 
-/// An address cannot be had. `Display` is for the task's status.
+/// Why an address cannot be allocated. `Display` is used in the task's status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// All of the network's are taken.
+    /// The network has no free address.
     #[error("no address is free in network {0}")]
     Exhausted(String),
-    /// The network is no more.
+    /// The network was removed.
     #[error("network {0} not found")]
     NoNetwork(NetworkId),
-    /// Ports are published, and the network for that is no more.
+    /// Ports are published, but the ingress network was removed.
     #[error("service needs ingress network, but no ingress network is present")]
     NoIngress,
 }
 
-/// Whether the networks that a service needs are there: a client may have looked them up before one
-/// was removed, and a rollback may name one that is gone.
-///
-/// # Errors
-/// With the first that is not there.
+/// Checks that a service's networks exist. One may have been removed since the client looked it up,
+/// or a rollback may refer to a removed one.
 pub fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), AddressError> {
     if let Some(gone) = spec.task.attached().find(|id| store.network(*id).is_none()) {
         return Err(AddressError::NoNetwork(gone));
@@ -189,29 +182,28 @@ pub fn network_for<'a>(
     Ok(networks().find(|network| network.name == GWBRIDGE).or_else(|| networks().next()))
 }
 
-/// Gives the task an address on each of its networks where it has none, the first one first; all
-/// of them or none.
+/// Allocates the task's missing addresses, with the primary one first. Allocates all or none.
 ///
 /// # Errors
-/// When a network is not there or has no free address; the task is as it was.
+/// If a network is missing or exhausted. The task is then unchanged.
 pub fn addresses(store: &Store, picker: &mut Picker, task: &mut Task) -> Result<(), AddressError> {
     let attached = task.spec.attached();
     let is_internal = |id: NetworkId| store.network(id).is_some_and(|network| network.internal);
     let published = task.ports.iter().any(|port| port.mode == PublishMode::Ingress);
-    // Without a way to the outside: it is on internal networks and on no other.
+    // A task attached only to internal networks gets no outbound address.
     let shut = !published && attached.clone().next().is_some() && attached.clone().all(is_internal);
     let first = network_for(store, &task.ports)?.filter(|_| !shut).map(|network| network.id);
     let wanted: Vec<NetworkId> = first.into_iter().chain(attached).collect();
     let mut tried = picker.clone();
     task.addresses = on_each(store, &mut tried, &wanted, &task.addresses)?;
-    // What was picked for a task that cannot have all is there for the next one.
+    // Commit only on success, so that a failed task does not consume addresses.
     *picker = tried;
     Ok(())
 }
 
-/// The service's virtual addresses: one on each network that its tasks are attached to, none where
-/// it is reached by names only. Those that it has stay. The ingress network needs none: published
-/// ports are listeners of the nodes.
+/// Allocates the service's virtual IPs: one per attached network, or none in DNS round-robin mode.
+/// Preserves existing ones. The ingress network needs none, because nodes listen on published ports
+/// directly.
 ///
 /// # Errors
 /// When a network is not there or has no free address.
@@ -252,11 +244,11 @@ fn on_each(
     Ok(addresses)
 }
 
-/// Picks addresses for one batch of changes; knows what it has already picked.
+/// Picks addresses for one batch of changes, remembering its own picks.
 #[derive(Clone, Debug, Default)]
 pub struct Picker {
-    /// Where the search goes on, so that a batch neither picks an address twice nor walks over its
-    /// own again.
+    /// Where each network's search resumes, so that a batch neither picks an address twice nor
+    /// rescans.
     next: BTreeMap<NetworkId, u32>,
 }
 

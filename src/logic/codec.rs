@@ -1,6 +1,7 @@
-//! What the log's entries and the snapshots hold, in the envelope of [`wire`].
+//! Encodes Raft log entries and snapshots in the envelope of [`wire`].
 //!
-//! What is not known is an error, never skipped: a node that cannot read an entry must not go on.
+//! Unknown content is an error and is never skipped, because a node that cannot read an entry must
+//! not continue.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,14 +17,13 @@ pub const STORE_ENTRY: Kind = Kind(192);
 /// A snapshot of the store.
 pub const STORE_SNAPSHOT: Kind = Kind(193);
 
-/// The version that this release writes, of both kinds. Those before it are read, too ([`v1`],
-/// [`v2`]).
+/// The version that this release writes for both kinds. It also reads [`v1`] and [`v2`].
 const VERSION: u16 = 3;
 
 /// Largest entry: with its envelope it fits into one record of the log.
 pub const STORE_ENTRY_BYTES_MAX: usize = 3 << 19;
 
-/// Room for members and frames around a store's snapshot.
+/// Space reserved for the membership and frame headers around a store snapshot.
 pub const SNAPSHOT_HEAD_BYTES: usize = 8 << 10;
 
 /// Largest snapshot: with the members and both frames it fits on the disk.
@@ -32,7 +32,7 @@ pub const STORE_SNAPSHOT_BYTES_MAX: usize = wire::SNAPSHOT_BYTES_MAX - SNAPSHOT_
 /// Bytes that cannot be read, or a value that cannot be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The envelope or what is in it.
+    /// The envelope or its payload is invalid.
     #[error(transparent)]
     Wire(WireError),
     /// Something follows the envelope.
@@ -40,7 +40,7 @@ pub enum CodecError {
     Rest(usize),
 }
 
-/// The frame that all of `bytes` must be.
+/// Parses `bytes` as exactly one frame.
 ///
 /// # Errors
 /// When it is longer than `limit`, damaged, or something follows it.
@@ -75,8 +75,7 @@ pub(super) fn frame<T: Serialize>(
     Ok(bytes)
 }
 
-/// The value of a frame that must be all of `bytes`; one of an older version is turned into what it
-/// is now.
+/// Decodes `bytes` as exactly one frame, converting older versions to the current type.
 ///
 /// # Errors
 /// When kind, version, length or shape are not what they should be.
@@ -111,7 +110,7 @@ pub fn encode_entry(entry: &Entry, level: u32) -> Result<Vec<u8>, CodecError> {
     encode(STORE_ENTRY, entry, level, STORE_ENTRY_BYTES_MAX)
 }
 
-/// An entry of the log.
+/// Decodes a log entry.
 ///
 /// # Errors
 /// As [`decode`].

@@ -1,4 +1,4 @@
-//! Objects for the tests of this tree.
+//! Test fixtures for the `logic` modules.
 
 use std::collections::BTreeMap;
 

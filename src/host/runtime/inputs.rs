@@ -1,4 +1,4 @@
-//! What the runtime is given to make a container: plain values, nothing to decide.
+//! The plain values from which the runtime creates a container.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use crate::base::time::Span;
 use crate::model::delivery::TaskFile;
 use crate::model::service::{ContainerSpec, LogDriver, Resources};
 
-/// What a container needs of its image.
+/// The image layers and configuration that a container needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageView {
     /// Unpacked layers, the top one first.
@@ -32,43 +32,39 @@ pub struct ImageView {
 /// A container's network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Netns {
-    /// An empty one of its own.
+    /// A new, empty network namespace.
     #[default]
     Own,
-    /// The one that is pinned there.
+    /// The namespace pinned at this path.
     Pinned(PathBuf),
-    /// The machine's.
+    /// The host's namespace.
     Host,
 }
 
-/// Everything a container is made from. Templates are replaced.
+/// Everything needed to create a container, with templates already expanded.
 #[derive(Clone, Debug, Default)]
 pub struct ContainerInputs {
-    /// What the user asked for.
     pub container: ContainerSpec,
     /// Its secrets and configs.
     pub files: Vec<TaskFile>,
-    /// Limits.
     pub resources: Resources,
-    /// Where its output goes; the default log when absent.
+    /// The log driver. `None` selects the default.
     pub log: Option<LogDriver>,
-    /// Its image.
     pub image: ImageView,
-    /// Its network.
     pub netns: Netns,
     /// The text of its `/etc/hosts`; the image's own file when empty.
     pub etc_hosts: String,
     /// The text of its `/etc/resolv.conf`; the image's own file when empty.
     pub etc_resolv_conf: String,
-    /// It must not run on when the lease is over: how long it has then between stop signal and SIGKILL.
-    /// See [`Runtime::renew_lease`](super::Runtime::renew_lease).
+    /// If set, the container must stop when the lease expires, with this grace period between the
+    /// stop signal and SIGKILL. See [`Runtime::renew_lease`](super::Runtime::renew_lease).
     pub lease: Option<Span>,
     /// Annotations of the bundle, such as the service's name.
     pub annotations: BTreeMap<String, String>,
 }
 
 impl ContainerInputs {
-    /// The host name as asked for, else the short form of the task's id.
+    /// The configured host name, or else the short task id.
     #[must_use]
     pub fn hostname(&self, task: TaskId) -> String {
         match self.container.hostname.as_str() {
@@ -90,13 +86,13 @@ impl ContainerInputs {
         head.iter().chain(tail).cloned().collect()
     }
 
-    /// The user as asked for, else the image's.
+    /// The configured user, or else the image's.
     #[must_use]
     pub fn user(&self) -> &str {
         if self.container.user.is_empty() { &self.image.user } else { &self.container.user }
     }
 
-    /// The working directory as asked for, else the image's, else `/`.
+    /// The configured working directory, or else the image's, or else `/`.
     #[must_use]
     pub fn workdir(&self) -> &str {
         match (self.container.dir.as_str(), self.image.workdir.as_str()) {

@@ -1,5 +1,5 @@
-//! The file in the exec root by which shims know until when containers that must not run twice may
-//! run. It survives the daemon, so that nobody has to be there when that time comes.
+//! The lease file in the exec root, which holds the deadline for containers that must not run
+//! twice. Shims read it, so the deadline is enforced even if the daemon is down.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -11,17 +11,16 @@ use super::Runtime;
 use super::error::{Doing, RuntimeError};
 use crate::base::shim_wire::{LEASE_ENDLESS, encode_lease};
 
-/// The file.
 #[derive(Debug)]
 pub(super) struct Lease {
     path: PathBuf,
     file: File,
-    /// The shims have a timer for the end of what the file says.
+    /// The lease has a deadline, for which the shims have set a timer.
     timed: AtomicBool,
 }
 
 impl Lease {
-    /// What an earlier daemon wrote stays.
+    /// Opens the file, preserving what an earlier daemon wrote.
     pub(super) fn open(exec_root: &Path) -> Result<Self, RuntimeError> {
         let path = exec_root.join("lease");
         let mut options = OpenOptions::new();
@@ -36,12 +35,12 @@ impl Lease {
 }
 
 impl Runtime {
-    /// Containers with [`ContainerInputs::lease`](super::ContainerInputs::lease) may run until the
-    /// kernel's `CLOCK_BOOTTIME` shows this; without an end where there is none. Their shims stop them
-    /// then, unless this was said again.
+    /// Lets containers with [`ContainerInputs::lease`](super::ContainerInputs::lease) run until
+    /// `CLOCK_BOOTTIME` reaches `until`, or indefinitely for `None`. Their shims stop them at the
+    /// deadline unless it is renewed.
     ///
     /// # Errors
-    /// When the file cannot be written: then the last word counts.
+    /// If the file cannot be written. The previous deadline then still applies.
     pub fn renew_lease(&self, until: Option<Duration>) -> Result<(), RuntimeError> {
         let lease = &self.lease;
         let until = until.and_then(|until| u64::try_from(until.as_micros()).ok());

@@ -1,4 +1,4 @@
-//! The rotated files of a container's log: which there are, and opening one of them at a time.
+//! Lists a container's rotated log files and opens them one at a time.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -7,24 +7,24 @@ use std::path::{Path, PathBuf};
 
 use super::error::{Doing, RuntimeError};
 
-/// Step of the search for the last lines from the end.
+/// Chunk size of the backward search for the last lines.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Tries to open a file at its place among the others while they rotate.
+/// Attempts to open a file while rotation keeps renaming the files.
 const OPEN_TRIES_MAX: usize = 5;
 
-/// A file of a log, by its place among the others.
+/// Selects a log file by its position in the rotation.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Which {
     Oldest,
     Newest,
-    /// The one after that of this inode; the oldest, where that has rotated away.
+    /// The file after the one with this inode, or the oldest if that one was rotated out.
     After(u64),
-    /// The one before it; none, where it has rotated away.
+    /// The file before the one with this inode, or none if that one was rotated out.
     Before(u64),
 }
 
-/// Opens a file of the log. None when there is none at that place.
+/// Opens the selected log file, if it exists.
 pub(super) fn open_one(path: &Path, which: Which) -> Result<Option<File>, RuntimeError> {
     for _ in 0..OPEN_TRIES_MAX {
         let files = listed(path)?;
@@ -108,8 +108,8 @@ pub(super) fn open_tail(path: &Path, count: u64) -> Result<Option<File>, Runtime
     Ok(None)
 }
 
-/// Goes back from the end of a file over `left` lines; what it lacks of them stays in `left`. True when
-/// it has them all, and then it stands at their start.
+/// Scans backward over `left` lines and subtracts those found. Returns true if all were found, with
+/// the file positioned at the first.
 fn seek_tail(file: &mut File, left: &mut u64) -> io::Result<bool> {
     let len = file.metadata()?.len();
     if *left == 0 {

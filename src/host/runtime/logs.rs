@@ -1,9 +1,9 @@
 //! Reading a container's log: the rotated files of JSON lines that its shim writes.
 //!
-//! A reader belongs to one thread and holds one entry and at most three open files, whatever the log's
-//! size. It sees every entry that was there when it was opened even when files rotate meanwhile: the
-//! next file is the one that follows the open one now, which is known by its inode. What rotates away
-//! for good before it is reached is passed over, like in Docker.
+//! A reader belongs to one thread and holds one entry and at most three open files, regardless of
+//! log size. It tracks the open file by inode, so rotation does not make it miss entries that
+//! existed when it was opened. Files deleted by rotation before the reader reaches them are
+//! skipped, as in Docker.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
@@ -25,15 +25,15 @@ use crate::base::id::TaskId;
 /// The longest entry that is read; the shim writes none as long as this.
 const ENTRY_BYTES_MAX: u64 = 256 * 1024;
 
-/// Between two looks where the kernel has no more notifications to give.
+/// Polling interval when inotify is unavailable.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
-/// Which entries are wanted.
+/// Selects log entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogQuery {
-    /// Go on with what is written from here on, until the container ends.
+    /// Stream new entries until the container exits.
     pub follow: bool,
-    /// Only so many of the last entries.
+    /// Return only this many entries from the end.
     pub tail: Option<u64>,
     /// Only entries at or after this: nanoseconds since 1970.
     pub since_ns: Option<i128>,
@@ -46,18 +46,17 @@ pub struct LogQuery {
 pub struct LogLine {
     /// It came from standard error.
     pub is_stderr: bool,
-    /// When: nanoseconds since 1970.
+    /// Nanoseconds since the Unix epoch.
     pub time_ns: i128,
-    /// What, with the line's end where it had one.
+    /// The text, including its line ending if it had one.
     pub text: String,
 }
 
-/// What a call to [`LogReader::next`] gave.
+/// The result of [`LogReader::next`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogNext {
-    /// An entry.
     Line(LogLine),
-    /// Nothing new within the time; look whether somebody still listens, then ask again.
+    /// No new entry before the timeout. Check that the client is still connected, then retry.
     Idle,
     /// There will be no more.
     End,
@@ -80,13 +79,13 @@ pub struct LogReader {
     current: Option<BufReader<File>>,
     /// The newest file when the log was opened: the last that is read without `follow`.
     last: Option<File>,
-    /// What of an entry has been read.
+    /// The partially read entry.
     part: Vec<u8>,
     /// The rest of an entry that is too long is skipped.
     skip: bool,
-    /// Time of the last entry that was given.
+    /// Timestamp of the last returned entry.
     time_ns: i128,
-    /// What is lost has been told, or nothing is.
+    /// The check for dropped entries has been done.
     told: bool,
     notify: Option<Inotify>,
 }
@@ -103,11 +102,11 @@ impl Runtime {
 
 impl LogReader {
     fn open(places: Places, query: LogQuery) -> Result<Self, RuntimeError> {
-        // Before the files are opened: what is written in between wakes.
+        // Watch before opening the files, so that no write in between is missed.
         let notify = if query.follow { watch(&places) } else { None };
         let log = places.log();
         let (first, last) = match query.tail {
-            // First the older one, so that the last is never before it.
+            // Open the oldest first, so that `last` is never older than it.
             None => (open_one(&log, Which::Oldest)?, open_one(&log, Which::Newest)?),
             Some(count) => (open_tail(&log, count)?, open_one(&log, Which::Newest)?),
         };
@@ -145,7 +144,7 @@ impl LogReader {
             if !self.query.follow || ended {
                 return Ok(LogNext::End);
             }
-            // What was written before the end has to be read once more after it was seen.
+            // After seeing the exit, read once more to get the final output.
             ended = self.ended();
             let left = until.saturating_duration_since(Instant::now());
             if !ended && left.is_zero() {
@@ -157,8 +156,9 @@ impl LogReader {
         }
     }
 
-    /// Once, at the end of what is there: how many entries its shim could not write. Known while that
-    /// runs; a container whose disk was full must not wait for its log, and its reader shall know.
+    /// Reports once, at the end of the log, how many entries the shim dropped. The count is
+    /// available only while the shim runs. The shim drops entries so that a full disk does not
+    /// block the container.
     fn lost(&mut self) -> Option<LogLine> {
         if std::mem::replace(&mut self.told, true) {
             return None;
@@ -170,7 +170,7 @@ impl LogReader {
         Some(LogLine { is_stderr: true, time_ns: self.time_ns, text })
     }
 
-    /// The container ended or is gone altogether.
+    /// Whether the container has exited or been removed.
     fn ended(&self) -> bool {
         self.places.exit_record().exists()
             || self.places.lost().exists()
@@ -210,7 +210,7 @@ impl LogReader {
         let next = if self.query.follow {
             let position = current.stream_position().doing("read", &path)?;
             if meta.len() < position {
-                // A log of one file starts again from nothing.
+                // A single-file log was truncated by rotation.
                 current.seek(SeekFrom::Start(0)).doing("read", &path)?;
                 self.part.clear();
                 return Ok(true);
@@ -234,7 +234,7 @@ impl LogReader {
             if last == meta.ino() {
                 return Ok(false);
             }
-            // A container that writes faster than this reads is not followed beyond the last.
+            // Stop at `last`, even if the container writes faster than this reads.
             let is_there = listed(&path)?.iter().any(|(_, inode)| *inode == last);
             let next = if is_there { open_one(&path, Which::After(meta.ino()))? } else { None };
             if next.is_none() { self.last.take() } else { next }
@@ -257,14 +257,13 @@ impl LogReader {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
             Err(err) => return Err(err).doing("wait for", self.places.log()),
         }
-        // What they say does not matter, only that there was something.
+        // Drain the events. Only the wakeup matters.
         while notify.read_events().is_ok_and(|events| !events.is_empty()) {}
         Ok(())
     }
 }
 
-/// Notifications of anything new in the log's folder and of the exit record. None when the kernel
-/// has none to give.
+/// Watches for log writes and for the exit record. Returns `None` if inotify is unavailable.
 fn watch(places: &Places) -> Option<Inotify> {
     let notify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
     let log = places.log();
@@ -391,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn rotations_while_it_reads_lose_nothing_and_lead_not_beyond_its_end() {
+    fn rotation_during_a_read_loses_nothing_and_adds_nothing() {
         let folder = Folder::new("rotated");
         let log = folder.0.join("log");
         folder.write("json.log.2", 0, 2);
@@ -409,7 +408,7 @@ mod tests {
         }
         folder.write("json.log", 6, 8);
         assert_eq!([next(), next(), next()], [Some(1), Some(2), Some(3)]);
-        // All that it is to read goes away, but for what it holds.
+        // Delete all remaining files. Those the reader has open stay readable.
         for n in [3, 2, 1] {
             std::fs::remove_file(log.join(format!("json.log.{n}"))).unwrap();
         }
@@ -452,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_entry_is_passed_over() {
+    fn malformed_lines_are_skipped() {
         let folder = Folder::new("torn");
         folder.write("json.log", 0, 1);
         let mut file =

@@ -1,20 +1,19 @@
-//! Containers: from image layers and a specification to a process that runs, is watched, and
-//! leaves nothing behind. Drives `runc`; each container has a shim (`skep shim`) that outlives
-//! this process.
+//! The container runtime: creates, watches and removes containers, given image layers and a spec.
+//! Drives `runc`. Each container has a shim (`skep shim`) that outlives the daemon.
 //!
-//! It decides nothing (when to start, stop or give up is the worker's) and knows no network (the
-//! namespace comes in as a path).
+//! The worker decides when to start, stop or give up. Networking is set up elsewhere and passed in
+//! as a namespace path.
 //!
-//! **Places.** `exec-root/tasks/ID` holds what a reboot may take: lock, socket, bundle, mount
-//! point. `data-root/tasks/ID` holds the writable layer, the log, the exit record.
+//! **Paths.** `exec-root/tasks/ID` holds what need not survive a reboot: lock, socket, bundle,
+//! mount point. `data-root/tasks/ID` holds the writable layer, the log and the exit record.
 //!
-//! **Invariants.** Every step is idempotent and may be the last one. Whoever holds the lock of a
-//! task is its shim, so a lock that can be taken means that there is none. Nothing here syncs on
-//! the way to a running container except the fill of a new volume.
+//! **Invariants.** Every step is idempotent and tolerates a crash after it. The shim holds its
+//! task's lock, so a free lock means there is no shim. Starting a container never syncs to disk,
+//! except to populate a new volume.
 //!
-//! **Threads.** All calls block and may be made from any thread, for one task by one at a time.
-//! One thread of its own, `containers`, waits for the ends of all of them. Calls that may hang
-//! (`fs_timeout`) and containers without a shim (`orphan`) get temporary threads.
+//! **Threads.** All calls block and may be made from any thread, but only one at a time per task.
+//! The `containers` thread waits for all container exits. Calls that may hang (`fs_timeout`) and
+//! containers without a shim (`orphan`) get temporary threads.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -70,13 +69,13 @@ use runc::Runc;
 use volume::{Mounter, Volumes};
 use watch::Watcher;
 
-/// How long `runc create` may take: slow cards stall for many seconds. The shim kills it then.
+/// Timeout after which the shim kills `runc create`. Slow SD cards can stall for many seconds.
 const CREATE_LIMIT: Duration = Duration::from_secs(120);
 
-/// The same for `runc start`, which does less, and keeps others from being stopped meanwhile.
+/// Timeout for `runc start`, which does less work and delays stopping other containers.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long a shim may take for what needs no runc.
+/// Timeout for shim requests that do not involve runc.
 const SHIM_LIMIT: Duration = Duration::from_secs(10);
 
 /// Where and how containers are run.
@@ -84,68 +83,61 @@ const SHIM_LIMIT: Duration = Duration::from_secs(10);
 pub struct RuntimeConfig {
     /// Survives a reboot.
     pub data_root: PathBuf,
-    /// Need not.
+    /// Need not survive a reboot.
     pub exec_root: PathBuf,
-    /// Cgroup below which the containers' are made, such as `/skep-1a2b`.
+    /// Parent of the containers' cgroups, such as `/skep-1a2b`.
     pub cgroup_parent: String,
-    /// The program runc: a path, or a name to be found on `PATH`, once, when it is opened.
+    /// The path of runc, or a name that is looked up on `PATH` once at startup.
     pub runc: PathBuf,
     /// This program: run as the shim, mounted as the first process of `--init` containers.
     pub exe: PathBuf,
 }
 
-/// How a container ended.
+/// How a container exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExitRecord {
     /// Exit status, or 128 + the signal; 255 when the shim was lost.
     pub code: i32,
-    /// The kernel killed a process of it at its memory limit.
+    /// The kernel OOM-killed one of its processes.
     pub oom: bool,
-    /// The shim is gone, so how the container ended is not known.
+    /// The shim is gone, so the exit status is unknown.
     pub shim_lost: bool,
-    /// Its shim stopped it, because the lease had run out.
+    /// The shim stopped it because the lease expired.
     pub cut_off: bool,
     /// When it started, zero when it did not.
     pub started: Wall,
-    /// When it ended.
     pub finished: Wall,
 }
 
-/// A container ended. May be told more than once.
+/// A container exit. May be delivered more than once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExitEvent {
-    /// Whose.
     pub task: TaskId,
-    /// How.
     pub exit: ExitRecord,
 }
 
-/// A task that has something on this machine.
+/// A task that has state on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Which.
     pub task: TaskId,
-    /// How its container is.
     pub state: FoundState,
 }
 
-/// How a container was found.
+/// The state in which a container was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FoundState {
-    /// None, or only parts of one: [`Runtime::prepare`] goes on, [`Runtime::remove`] clears up.
+    /// Absent or partially created. [`Runtime::prepare`] resumes, and [`Runtime::remove`] cleans
+    /// up.
     Parts,
-    /// Made, not started.
+    /// Created but not started.
     Created,
-    /// Running.
     Running {
-        /// Its first process.
+        /// The container's init process.
         pid: u32,
-        /// Since when.
         started: Wall,
     },
-    /// Ended.
     Exited(ExitRecord),
-    /// Started, and its shim is there but does not say how the container is. Its end is told.
+    /// Started, but its shim does not respond. The exit will still be reported.
     Silent,
 }
 
@@ -156,21 +148,21 @@ pub struct Runtime {
     runc: Runc,
     cgroups: Cgroups,
     volumes: Volumes,
-    /// Own bounding set of capabilities.
+    /// The daemon's capability bounding set.
     capabilities: u64,
     masked: Vec<String>,
     /// The kernel has recursive read-only mounts.
     can_rro: bool,
-    /// Own hard limit of open files.
+    /// The daemon's hard limit on open files.
     files_hard: u64,
     watcher: Watcher,
     lease: lease::Lease,
-    /// Turns of looks that are to start.
+    /// Limits how many health checks start concurrently.
     starting: Semaphore,
     events: Receiver<ExitEvent>,
 }
 
-/// The folders and files of one task.
+/// The directories and files of one task.
 #[derive(Clone, Debug)]
 struct Places {
     exec: PathBuf,
@@ -221,7 +213,7 @@ impl Places {
         self.data.join("lost")
     }
 
-    /// It was stopped because its machine went down.
+    /// Marks a container that was stopped by a host shutdown.
     fn went_down(&self) -> PathBuf {
         self.data.join("went-down")
     }
@@ -237,8 +229,8 @@ impl Places {
 }
 
 impl Runtime {
-    /// Checks runc and the machine and makes the folders. The receiver gets every end of a
-    /// container that was created here or found.
+    /// Checks runc and the host, and creates the directories. [`events`](Self::events) then reports
+    /// the exit of every container that is created or found.
     ///
     /// # Errors
     /// When runc is missing or too old, there are no cgroups, or the roots cannot be written.
@@ -275,32 +267,30 @@ impl Runtime {
         })
     }
 
-    /// What runc calls its version.
+    /// The version string that runc reports.
     #[must_use]
     pub fn runc_version(&self) -> &str {
         &self.runc.version.text
     }
 
-    /// The machine's cgroups.
     #[must_use]
     pub const fn cgroups(&self) -> &Cgroups {
         &self.cgroups
     }
 
-    /// The volumes.
     #[must_use]
     pub const fn volumes(&self) -> &Volumes {
         &self.volumes
     }
 
-    /// Where the ends of containers are told.
+    /// The channel of container exits.
     #[must_use]
     pub fn events(&self) -> Receiver<ExitEvent> {
         self.events.clone()
     }
 
-    /// The task's folder on disk: the place for what the daemon itself keeps about it, which
-    /// [`remove`](Self::remove) takes away too.
+    /// The task's persistent directory, where the daemon may store its own state for the task.
+    /// [`remove`](Self::remove) deletes it.
     #[must_use]
     pub fn task_folder(&self, task: TaskId) -> PathBuf {
         self.places(task).data
@@ -317,7 +307,7 @@ fn try_lock(path: &Path) -> Result<Option<OwnedFd>, RuntimeError> {
         nix::fcntl::OFlag::O_RDWR | nix::fcntl::OFlag::O_CREAT | nix::fcntl::OFlag::O_CLOEXEC;
     let mode = nix::sys::stat::Mode::S_IRUSR | nix::sys::stat::Mode::S_IWUSR;
     let fd = nix::fcntl::open(path, flags, mode).doing("open", path)?;
-    // Not nix's own type, which would free the lock when it is dropped, whoever else has it.
+    // nix's `Flock` would unlock on drop, even if another process shares the descriptor.
     // SAFETY: flock only reads the descriptor, which is open.
     let taken =
         unsafe { nix::libc::flock(fd.as_raw_fd(), nix::libc::LOCK_EX | nix::libc::LOCK_NB) };
@@ -328,7 +318,7 @@ fn try_lock(path: &Path) -> Result<Option<OwnedFd>, RuntimeError> {
     }
 }
 
-/// A shim lives, or is about to, for the task in `places`.
+/// Whether the task's shim is running or starting.
 fn has_shim(places: &Places) -> Result<bool, RuntimeError> {
     if !places.lock().exists() {
         return Ok(false);
@@ -342,7 +332,7 @@ fn has_shim(places: &Places) -> Result<bool, RuntimeError> {
     }
 }
 
-/// Both channels of the watcher hold this many ends; more wait.
+/// Capacity of the watcher's two channels. Senders wait when one is full.
 const EVENTS_MAX: usize = 1_024;
 
 type Shared<T> = Arc<std::sync::Mutex<T>>;

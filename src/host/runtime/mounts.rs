@@ -1,5 +1,4 @@
-//! What the user mounts into a container, checked against this machine and turned into the
-//! bundle's mounts.
+//! Validates the user's mounts against this host and converts them to OCI bundle mounts.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -20,7 +19,7 @@ use crate::base::id::TaskId;
 use crate::host::mount_table;
 use crate::model::service::{Labels, Mount, MountKind, Propagation};
 
-/// Where the tiny first process is mounted.
+/// Mount point of the init process for `--init`.
 pub(super) const INIT_PATH: &str = "/sbin/docker-init";
 
 /// One mount of the bundle besides Docker's own.
@@ -42,7 +41,7 @@ pub(super) struct Fill {
 }
 
 impl BindMount {
-    /// A file or folder of the node, not recursive in what the container may change.
+    /// A bind mount of a host file or directory, with private propagation.
     pub(super) fn bind(source: &Path, target: &str, read_only: bool) -> Self {
         let access = if read_only { "ro" } else { "rw" };
         Self {
@@ -64,7 +63,7 @@ impl BindMount {
     }
 }
 
-/// What the root file system's own propagation has to be for the mounts to get theirs.
+/// The rootfs propagation that the mounts' own propagation modes require.
 pub(super) fn root_propagation(mounts: &[BindMount]) -> Option<&'static str> {
     let mut slave = None;
     for mount in mounts {
@@ -209,8 +208,8 @@ pub(super) fn set_tmpfs_modes(mounts: &[Mount], root: &RootDir) -> Result<(), Ru
     Ok(())
 }
 
-/// How a bind mount may be used. Recursively read-only, as Docker since 25, where the kernel can:
-/// otherwise a mount below stays writable, as in Docker on such a kernel.
+/// The access option of a bind mount. Read-only is recursive if the kernel supports it, as in
+/// Docker 25 and later. Otherwise submounts stay writable, as in Docker on such a kernel.
 const fn access(read_only: bool, non_recursive: bool, can_rro: bool) -> &'static str {
     match (read_only, non_recursive) {
         (false, _) => "rw",
@@ -232,8 +231,7 @@ fn access_below(recursive: bool, can_rro: bool) -> Result<&'static str, RuntimeE
     }
 }
 
-/// Whether the kernel has what recursive read-only mounts are made with: `mount_setattr(2)`, since
-/// Linux 5.12.
+/// Whether the kernel has `mount_setattr(2)` (Linux 5.12), which recursive read-only mounts need.
 pub(super) fn can_rro() -> bool {
     let nothing = std::ptr::null::<u8>();
     // SAFETY: a size of zero is refused before anything is read or done.
@@ -312,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_below_is_read_only_or_the_task_is_refused() {
+    fn explicit_recursive_read_only_needs_kernel_support() {
         assert_eq!(access_below(true, true).unwrap(), "rro");
         assert_eq!(access_below(false, true).unwrap(), "ro");
         assert_eq!(access_below(false, false).unwrap(), "ro");

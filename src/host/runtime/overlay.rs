@@ -1,8 +1,7 @@
-//! A container's root file system: the image's layers below, its own writable layer on top.
+//! Mounts a container's root file system: an overlay of the image layers and a writable layer.
 //!
-//! The layers are named by short symbolic links in the task's folder and mounted from there, so
-//! the option string stays far below the kernel's page whatever the paths are, and no character
-//! in a path needs an escape.
+//! Layers are mounted through short symlinks in the task's directory. This keeps the option string
+//! well below the kernel's one-page limit and avoids escaping paths.
 
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
@@ -16,11 +15,11 @@ use super::error::{Doing, RuntimeError, unless_absent};
 /// Layers of an image; Docker's limit is 127.
 const LAYERS_MAX: usize = 250;
 
-/// Mounts stacked on one point that are taken away; more than a few are never made.
+/// Maximum number of stacked mounts removed from one mount point. Only a few ever exist.
 const STACKED_MAX: usize = 16;
 
-/// Mounts at `target`, unless something is mounted there already. `links` is a folder for the
-/// links; `upper` and `work` are made where they are missing.
+/// Mounts the overlay at `target` unless it is already a mount point. `links` is the directory for
+/// the symlinks. Creates `upper` and `work` if missing.
 pub(super) fn mount_root(
     lowerdirs: &[PathBuf],
     upper: &Path,
@@ -45,7 +44,7 @@ pub(super) fn mount_root(
     }
     let mut names = Vec::with_capacity(lowerdirs.len());
     for (at, dir) in lowerdirs.iter().enumerate() {
-        // A missing layer would be an error without a name from mount.
+        // The error from mount would not name the missing layer.
         std::fs::metadata(dir).doing("find the image layer", dir)?;
         let name = at.to_string();
         link(dir, &links.join(&name))?;
@@ -57,7 +56,7 @@ pub(super) fn mount_root(
     mount_in(links, target, &options)
 }
 
-/// Makes a folder that may exist.
+/// Creates a directory unless it exists.
 pub(super) fn make_dir(dir: &Path, mode: u32) -> Result<(), RuntimeError> {
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir).doing("make the folder", dir)
 }
@@ -80,7 +79,7 @@ fn mount_in(dir: &Path, target: &Path, options: &str) -> Result<(), RuntimeError
     mounted.doing("start a thread to mount", target)?.doing("mount the root file system at", target)
 }
 
-/// Something is mounted at `path` (on another file system than its parent folder's).
+/// Whether `path` is on a different file system than its parent.
 pub(super) fn is_mounted(path: &Path) -> Result<bool, RuntimeError> {
     use std::os::unix::fs::MetadataExt;
     let parent = path.parent().unwrap_or(Path::new("/"));
@@ -89,7 +88,7 @@ pub(super) fn is_mounted(path: &Path) -> Result<bool, RuntimeError> {
     Ok(own.dev() != other.dev())
 }
 
-/// Takes away whatever is mounted at `path`; nothing there is fine.
+/// Unmounts everything at `path`. Succeeds if nothing is mounted.
 pub(super) fn unmount(path: &Path) -> Result<(), RuntimeError> {
     for _ in 0..STACKED_MAX {
         match umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {

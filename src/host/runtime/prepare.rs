@@ -1,4 +1,5 @@
-//! Making a container: folders, volumes, root file system, bundle; then the shim that creates it.
+//! Prepares a container (directories, volumes, root file system, bundle) and spawns the shim that
+//! creates it.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -27,7 +28,7 @@ use crate::model::service::{LogDriver, MountKind};
 /// The longest `passwd` or `group` of an image that is read.
 const PASSWD_BYTES_MAX: u64 = 4 << 20;
 
-/// Docker has no limit of its own; these keep a card from filling up.
+/// Docker has no default limit. These defaults keep an SD card from filling up.
 const LOG_BYTES_DEFAULT: u64 = 10_000_000;
 const LOG_FILES_DEFAULT: u32 = 3;
 const LOG_FILES_MAX: u32 = 1_000;
@@ -36,15 +37,14 @@ const LOG_FILES_MAX: u32 = 1_000;
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl Runtime {
-    /// Makes everything a container needs short of the container itself. Whatever is there
-    /// already is used.
+    /// Sets up everything needed to create the container, reusing whatever already exists.
     ///
     /// # Errors
-    /// With the user's mistake or what the machine said.
+    /// If the spec is invalid or a host operation fails.
     pub fn prepare(&self, task: TaskId, inputs: &ContainerInputs) -> Result<(), RuntimeError> {
         let places = self.places(task);
         if has_shim(&places)? {
-            // An earlier try came further than this one would.
+            // An earlier attempt already got past this step.
             return Ok(());
         }
         signals::number(inputs.stop_signal())?;
@@ -135,7 +135,7 @@ impl Runtime {
         std::fs::write(&path, bytes).doing("write", &path)
     }
 
-    /// The words after `skep shim`.
+    /// The arguments of `skep shim`.
     fn shim_args(
         &self,
         id: &str,
@@ -175,14 +175,14 @@ impl Runtime {
         Ok(args)
     }
 
-    /// Makes the container of a task that was prepared; it waits for its start.
+    /// Creates the container of a prepared task without starting it.
     ///
     /// # Errors
-    /// With runc's words, or what kept the shim from starting.
+    /// If runc fails or the shim cannot start.
     pub fn create(&self, task: TaskId) -> Result<(), RuntimeError> {
         let places = self.places(task);
         if let Some(lock) = try_lock(&places.lock())? {
-            // Left by a shim that died, or by a try that this one replaces.
+            // Delete leftovers of a dead shim or an earlier attempt.
             self.runc.delete(&task.to_string())?;
             hit(Point::ContainerBeforeShim);
             self.spawn_shim(&places, lock)?;
@@ -216,7 +216,7 @@ impl Runtime {
         let mut child = Command::new(&self.config.exe)
             .arg("shim")
             .args(words)
-            // NOTIFY_SOCKET and whatever else the daemon has is none of a container's business.
+            // The container must not inherit NOTIFY_SOCKET or other daemon variables.
             .env_clear()
             .env("PATH", PATH)
             .current_dir("/")
@@ -245,7 +245,7 @@ impl Runtime {
                 return Ok(Some(client));
             }
             if !has_shim(places)? {
-                // It may have come up and gone in between, but it is gone.
+                // A shim may have run in between, but it has exited.
                 return Ok(None);
             }
             if Instant::now() >= until {
@@ -256,8 +256,8 @@ impl Runtime {
     }
 }
 
-/// The volumes a container uses, by name: those that [`mounts::user_mounts`] makes, and maybe one
-/// of the image's more, where the user mounts something else.
+/// The names of the volumes that [`mounts::user_mounts`] creates. May also include an image volume
+/// that a user mount overrides.
 fn volume_names(inputs: &ContainerInputs, task: TaskId) -> Vec<String> {
     let named = inputs.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Volume { name, .. } if !name.is_empty() => Some(name.clone()),
@@ -268,7 +268,7 @@ fn volume_names(inputs: &ContainerInputs, task: TaskId) -> Vec<String> {
     named.chain(of_image.map(|target| Volumes::anonymous_name(task, target))).collect()
 }
 
-/// Writes the files that the node gives, and mounts them where the user mounts nothing else.
+/// Writes the generated `/etc` files and mounts each unless the user mounts over it.
 fn etc_files(
     inputs: &ContainerInputs,
     places: &Places,
@@ -294,7 +294,7 @@ fn etc_files(
     Ok(())
 }
 
-/// The user of that name, as the container's own files say.
+/// Resolves a user with the container's `passwd` and `group` files.
 pub(super) fn user_of(
     wanted: &str,
     groups: &[String],
@@ -305,8 +305,8 @@ pub(super) fn user_of(
     user::resolve(wanted, groups, &passwd, &group)
 }
 
-/// The working directory, refused where it would lead below `/proc`: a directory there can be a
-/// handle on something outside (CVE-2024-21626).
+/// Resolves the working directory. Rejects paths under `/proc`, which can refer to a directory
+/// outside the container (CVE-2024-21626).
 pub(super) fn workdir(wanted: &str, dir: &RootDir) -> Result<PathBuf, RuntimeError> {
     if !wanted.starts_with('/') {
         return Err(RuntimeError::Spec(format!(
@@ -323,7 +323,7 @@ pub(super) fn workdir(wanted: &str, dir: &RootDir) -> Result<PathBuf, RuntimeErr
     Ok(resolved)
 }
 
-/// How a log is kept.
+/// Log retention settings.
 struct LogOptions {
     keep: bool,
     bytes_max: u64,
@@ -364,7 +364,7 @@ fn log_options(driver: Option<&LogDriver>) -> Result<LogOptions, RuntimeError> {
                 let files = value.parse().ok().filter(|n| (1..=LOG_FILES_MAX).contains(n));
                 options.files_max = files.ok_or_else(bad)?;
             }
-            // What Docker's drivers know and a log on this node does without.
+            // Docker options that are accepted and ignored.
             "compress" | "labels" | "labels-regex" | "env" | "env-regex" | "tag" | "mode"
             | "max-buffer-size" => {}
             _ => {
@@ -392,8 +392,8 @@ fn bytes(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(unit).filter(|bytes| *bytes > 0)
 }
 
-/// Paths that tell about the processors' heat, which Docker masks since it tells about others'
-/// work.
+/// The CPU thermal throttling paths. Docker masks them because they reveal other workloads'
+/// activity.
 pub(super) fn masked_by_processor() -> Vec<String> {
     let paths = (0..).map(|n| format!("/sys/devices/system/cpu/cpu{n}/thermal_throttle"));
     paths.take_while(|path| Path::new(path).exists()).collect()
@@ -405,7 +405,7 @@ mod tests {
     use crate::model::service::{Labels, Mount};
 
     #[test]
-    fn a_log_has_limits_without_being_asked() {
+    fn logs_are_limited_by_default() {
         let options = log_options(None).unwrap();
         assert_eq!((options.keep, options.bytes_max, options.files_max), (true, 10_000_000, 3));
     }

@@ -1,11 +1,11 @@
-//! One look at whether a container is well: a process that `runc exec` runs in it, as the user, with
-//! the environment and in the folder that the container itself has.
+//! Runs one health check through `runc exec`, with the container's user, environment and working
+//! directory.
 //!
-//! It runs in a cgroup of its own, `probe`, below the container's. Whatever it has started is in there
-//! too, so that all of it can be killed when the look takes too long, when it is over, and when a
-//! daemon starts: an earlier one may have died in the middle of a look.
+//! The check runs in a `probe` cgroup below the container's, so that all its processes can be
+//! killed on timeout, on completion, and at daemon startup (the previous daemon may have died
+//! during a check).
 //!
-//! Invariant: of one container one look at a time.
+//! Invariant: at most one check per container runs at a time.
 
 mod run;
 
@@ -22,8 +22,8 @@ use super::{Runtime, SHIM_LIMIT};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Phase;
 
-/// Looks that runc starts at once; more wait for their turn. That is what keeps the processor busy; one
-/// whose process runs holds up nobody.
+/// Maximum number of checks starting concurrently. Starting is the CPU-heavy part, so a check
+/// releases its permit once its process runs.
 pub(super) const STARTS_MAX: usize = 6;
 
 /// How long runc may take to start a process, as Docker.
@@ -32,53 +32,54 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 /// Name of the cgroup below a container's.
 const CGROUP: &str = "probe";
 
-/// What is kept of what one prints, as Docker: the first so many bytes.
+/// Output is truncated to this many bytes, as in Docker.
 const OUTPUT_BYTES_MAX: usize = 4_096;
 
 /// What runc's status is when it could not run the process, or a signal has ended runc.
 const NO_STATUS: i32 = 255;
 
-/// Docker's status of a process that did not get going.
+/// Docker's exit code for a process that did not start.
 const NOT_STARTED: i32 = -1;
 
-/// The kernel's flag of a process that is ending (`include/linux/sched.h`).
+/// The kernel's flag for an exiting process (`include/linux/sched.h`).
 const PF_EXITING: u64 = 4;
 
-/// How a look ended.
+/// The result of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Look {
     /// The process ended, or could not be started: then the output says why.
     Exited {
-        /// Its status, or 128 + the signal; -1 where it did not get going.
+        /// The exit status, 128 + the signal, or -1 if it did not start.
         code: i32,
-        /// The begin of what it printed, standard output first.
+        /// The start of the output, with stdout before stderr.
         output: String,
     },
     /// It took too long and was killed.
     Late,
-    /// The container has ended: it says nothing.
+    /// The container has exited, so there is no result.
     Ended,
 }
 
 impl Runtime {
-    /// Runs a program in a running container, for no longer than `limit` from its start. Nothing of it
-    /// is left.
+    /// Runs a health check command in a running container, for at most `limit` from its start.
+    /// Leaves no process behind.
     ///
     /// # Errors
-    /// When the machine cannot run it: nothing is known of the container then.
+    /// If the host cannot run the check. The container's health is then unknown.
     pub fn look(
         &self,
         task: TaskId,
         argv: &[String],
         limit: Duration,
     ) -> Result<Look, RuntimeError> {
-        // Its container may end while others have theirs: nothing is made then in what is taken away.
+        // The container may exit while this waits for a permit. Check afterwards, so that nothing
+        // is created in a container that is being removed.
         let turn = self.starting.acquire_blocking();
         if !self.still_runs(task)? {
             return Ok(Look::Ended);
         }
         let look = self.run_look(task, argv, limit, turn);
-        // One that was ended by the end of its container tells nothing of it.
+        // A check killed by the container's exit is not a health result.
         let well = matches!(look, Ok(Look::Exited { code: 0, .. }));
         if !well && !self.still_runs(task)? {
             return Ok(Look::Ended);
@@ -98,7 +99,7 @@ impl Runtime {
         self.cgroups.make_below(&id, CGROUP)?;
         let mut command = Command::new(&self.runc.path);
         command.arg("--root").arg(&self.runc.root);
-        // Its log goes nowhere: then it says on standard error, in plain words, what went wrong.
+        // With its log discarded, runc prints errors to stderr as plain text.
         command.args(["--log", "/dev/null", "exec", "--cgroup", CGROUP, "--pid-file"]);
         command.arg(&pid_file).arg(&id).args(argv);
         let limits = Limits { start: START_LIMIT, process: limit };
@@ -106,23 +107,23 @@ impl Runtime {
         let cleared = self.end_looks(task);
         let run =
             run.map_err(|source| RuntimeError::NoRunc { path: self.runc.path.clone(), source })?;
-        // What hangs on a dead mount cannot be killed: that it was late counts all the same.
+        // A process stuck on a dead mount cannot be killed. The timeout still counts.
         if matches!(run, Run::Ended { .. }) {
             cleared?;
         }
         Ok(told(run))
     }
 
-    /// An empty folder for what runc says of a look: it writes over nothing that an earlier one left.
+    /// Creates an empty directory for runc's pid file, because runc does not overwrite leftovers.
     fn fresh_folder(&self, task: TaskId) -> Result<PathBuf, RuntimeError> {
         let folder = self.places(task).exec.join("probe");
         unless_absent(std::fs::remove_dir_all(&folder)).doing("remove", &folder)?;
-        // Not those above it: they are gone when the container is.
+        // Do not recreate the parents, which are removed with the container.
         std::fs::create_dir(&folder).doing("make", &folder)?;
         Ok(folder)
     }
 
-    /// Kills what looks have left in a container, and takes their cgroup away.
+    /// Kills leftover health check processes and removes their cgroup.
     ///
     /// # Errors
     /// When something in it cannot be killed.
@@ -130,8 +131,8 @@ impl Runtime {
         self.cgroups.remove(&format!("{task}/{CGROUP}"))
     }
 
-    /// The container runs and is not about to end: the kernel ends what is in it before its first
-    /// process, and its shim hears of that last.
+    /// Whether the container is running and not exiting. The kernel kills the other processes
+    /// before init, and the shim learns of the exit last.
     pub(super) fn still_runs(&self, task: TaskId) -> Result<bool, RuntimeError> {
         let Some(client) = self.connect(&self.places(task))? else { return Ok(false) };
         client.hello()?;
@@ -141,7 +142,8 @@ impl Runtime {
     }
 }
 
-/// What a run says of its container. That runc is slow on a busy machine says nothing, until its time is up.
+/// Converts a run to a health check result. A slow runc start counts as a failure only once it
+/// times out.
 fn told(run: Run) -> Look {
     match run {
         Run::Ended { status, mut output } => {
@@ -157,14 +159,14 @@ fn told(run: Run) -> Look {
     }
 }
 
-/// The process is on its way out, or gone.
+/// Whether the process is exiting or gone.
 fn is_ending(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .map_or(true, |stat| flags_say_ending(&stat))
 }
 
-/// From the text of `/proc/PID/stat`: the ninth field has the flags, and the name before may hold any
-/// letter.
+/// Parses `/proc/PID/stat`. The flags are the ninth field, and the name before them may contain any
+/// character.
 fn flags_say_ending(stat: &str) -> bool {
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
     let flags = fields.split_whitespace().nth(6).and_then(|flags| flags.parse::<u64>().ok());
@@ -176,14 +178,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_does_not_get_going_is_no_good() {
+    fn start_timeout_fails_the_check() {
         let output = "it did not start within 30 s".to_owned();
         assert_eq!(told(Run::NotStarted), Look::Exited { code: -1, output });
         assert_eq!(told(Run::Late), Look::Late);
     }
 
     #[test]
-    fn a_process_that_is_on_its_way_out_is_told_by_its_flags() {
+    fn exiting_process_is_detected_by_its_flags() {
         assert!(!flags_say_ending("7 (a) b)) S 1 7 7 0 -1 4194560 1 2"));
         assert!(flags_say_ending("7 (a) b)) S 1 7 7 0 -1 4194564 1 2"));
         assert!(flags_say_ending("7 (a"));

@@ -1,4 +1,4 @@
-//! Taking a container away, in the reverse order of its making. Tolerates anything half-made.
+//! Removes a container in reverse order of creation. Tolerates partially created containers.
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
@@ -19,11 +19,11 @@ use crate::host::failpoint::{Point, hit};
 use crate::host::tree::remove_tree;
 
 impl Runtime {
-    /// Ends the container and takes away what only a running one needs: processes, cgroup,
-    /// mounts. The log, the exit record and the writable layer stay.
+    /// Kills the container and removes its processes, cgroup and mounts. Leaves the log, the exit
+    /// record and the writable layer.
     ///
     /// # Errors
-    /// When something does not go away; calling again goes on from there.
+    /// If a step fails. Calling again resumes the cleanup.
     pub fn clean(&self, task: TaskId) -> Result<(), RuntimeError> {
         let (places, id) = (self.places(task), task.to_string());
         self.end_shim(task, &places)?;
@@ -32,10 +32,10 @@ impl Runtime {
             orphan.stop();
         }
         if self.runc.knows(&id) && !places.exit_record().exists() && places.data.exists() {
-            // Kept so that what is found later is an end and not an unstarted container.
+            // Mark it, so that recovery sees an exited container and not an unstarted one.
             let path = places.lost();
             match std::fs::write(&path, b"") {
-                // What is removed makes room; it must not need any.
+                // Removal must work on a full disk.
                 Err(err) if is_full(&err) => log::warn!("task {task}: its end is not kept: {err}"),
                 written => written.doing("write", &path)?,
             }
@@ -51,7 +51,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Takes away everything of a task, with its anonymous volumes.
+    /// Removes all of a task's state, including its anonymous volumes.
     ///
     /// # Errors
     /// As [`clean`](Self::clean).
@@ -73,7 +73,7 @@ impl Runtime {
     /// Removes a volume that no task uses, and returns the bytes that its files took.
     ///
     /// # Errors
-    /// When there is none of that name, it is in use, or the disk does not let go of it.
+    /// If the volume does not exist, is in use, or cannot be deleted.
     pub fn remove_volume(&self, name: &str) -> Result<u64, RuntimeError> {
         self.volumes.remove(name, || self.volume_users())
     }
@@ -90,19 +90,19 @@ impl Runtime {
         Ok(names)
     }
 
-    /// The tasks of this node and the volumes that each has mounted. A list that cannot be read is
-    /// an error: nobody can say what that task uses, so nothing may be removed.
+    /// This node's tasks and their volumes. An unreadable list is an error, because that task might
+    /// use any volume.
     fn volume_users(&self) -> Result<Vec<VolumeUser>, RuntimeError> {
         let tasks = self.tasks()?.into_iter();
         tasks.map(|task| Ok((task, volume::read_list(&self.places(task).volumes())?))).collect()
     }
 
-    /// Takes away the empty folders and cgroups of the runtime itself, after the last task.
+    /// Removes the runtime's parent cgroup after the last task is gone.
     pub fn purge(&self) {
         self.cgroups.remove_parent();
     }
 
-    /// Kills the container and lets its shim go; a shim that does not is killed.
+    /// Kills the container and asks its shim to exit. Kills an unresponsive shim.
     fn end_shim(&self, task: TaskId, places: &Places) -> Result<(), RuntimeError> {
         if !has_shim(places)? {
             return Ok(());
@@ -126,9 +126,9 @@ impl Runtime {
         Ok(())
     }
 
-    /// Ends a container whose shim does not answer, and the shim. What it runs of runc goes first,
-    /// or that could still make a container that nobody owns; the shim goes last: its end says
-    /// that the container is over.
+    /// Kills a container and its unresponsive shim. The shim's runc processes are killed first, or
+    /// they could still create an unowned container. The shim is killed last, because its exit
+    /// signals that the container is gone.
     pub(super) fn end_by_force(&self, task: TaskId, places: &Places) -> Result<(), RuntimeError> {
         let (shims, below) = shim_processes(places)?;
         let runc_killed = kill_each(&below, "kill what the shim has started");
@@ -138,8 +138,8 @@ impl Runtime {
     }
 }
 
-/// Kills the container, waits for its end, and dismisses the shim. A runc that is still making or
-/// starting it is killed first, or it would go on when nobody owns the container any more.
+/// Kills the container, waits for its exit, and asks the shim to exit. A runc that is still
+/// creating or starting the container is killed first, so that it cannot leave one unowned.
 fn ask_to_end(client: &ShimClient) -> Result<(), RuntimeError> {
     client.hello()?;
     let Some(state) = client.wait_state(SHIM_LIMIT, |_| true)? else { return Ok(()) };
@@ -150,21 +150,21 @@ fn ask_to_end(client: &ShimClient) -> Result<(), RuntimeError> {
         }
     }
     client.send(Request::Bye)?;
-    // Its end closes the connection.
+    // The connection closes when the shim exits.
     match client.wait_state(SHIM_LIMIT, |_| false)? {
         Some(_) | None => Ok(()),
     }
 }
 
-/// The shim's process, and those that it runs: they are in its session, the container is not.
-/// Found by its arguments, which also tell a shim that takes no connection any more.
+/// Finds the shim and the other processes in its session, which excludes the container. Matches the
+/// command line, so it also finds a shim that no longer accepts connections.
 fn shim_processes(places: &Places) -> Result<(Vec<Pid>, Vec<Pid>), RuntimeError> {
     let words = [b"\0dir\0", places.exec.as_os_str().as_bytes(), b"\0"].concat();
     let (mut shims, mut sessions) = (Vec::new(), Vec::new());
     for entry in std::fs::read_dir("/proc").doing("list", "/proc")?.flatten() {
         let name = entry.file_name();
         let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
-        // A process that ends meanwhile reads as nothing.
+        // A process that exits meanwhile reads as empty.
         let args = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
         if args.windows(words.len()).any(|part| part == words) {
             shims.push(Pid::from_raw(pid));
@@ -176,7 +176,7 @@ fn shim_processes(places: &Places) -> Result<(Vec<Pid>, Vec<Pid>), RuntimeError>
     Ok((shims, sessions.into_iter().map(|(pid, _)| pid).collect()))
 }
 
-/// One that is gone is fine.
+/// Sends SIGKILL to each process, ignoring those that have exited.
 fn kill_each(pids: &[Pid], doing: &'static str) -> Result<(), RuntimeError> {
     for pid in pids {
         match nix::sys::signal::kill(*pid, nix::sys::signal::Signal::SIGKILL) {

@@ -1,5 +1,5 @@
-//! Looking into a container's root file system from outside, without being led out of it by what
-//! an image put there.
+//! Accesses a container's root file system from the host without following image symlinks out of
+//! it.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -47,7 +47,7 @@ impl RootDir {
         bytes_max: u64,
     ) -> Result<Option<String>, RuntimeError> {
         let shown = || self.path.join(path.trim_start_matches('/'));
-        // O_NONBLOCK: a FIFO there must not hold up anybody.
+        // O_NONBLOCK prevents blocking on a FIFO.
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
         let fd = match self.open_at(Path::new(path), flags) {
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP | Errno::ENXIO) => return Ok(None),
@@ -65,8 +65,8 @@ impl RootDir {
         Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    /// Where `path` leads when every symbolic link is followed inside the root: absolute and
-    /// without `..`. What does not exist is taken as it is written.
+    /// Resolves symlinks inside the root to an absolute path without `..`. Missing components are
+    /// kept as written.
     pub(super) fn resolve(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
         let mut done = PathBuf::from("/");
         let mut rest: Vec<PathBuf> = parts(path);
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_leads_out() {
+    fn symlinks_cannot_escape_the_root() {
         let base = std::env::temp_dir().join(format!("skep-rootdir-{}", std::process::id()));
         let root = base.join("root");
         std::fs::create_dir_all(root.join("etc")).unwrap();

@@ -1,5 +1,5 @@
-//! The program runc: its version and the calls that the daemon makes itself. Create and start are
-//! the shim's.
+//! Checks runc's version and runs the runc commands that the daemon issues itself. The shim runs
+//! `create` and `start`.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,7 @@ use super::error::RuntimeError;
 use super::prepare::PATH;
 use crate::host::child::{self, ChildError};
 
-/// How long what the daemon itself asks of runc may take.
+/// Timeout for runc commands issued by the daemon.
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// Major, minor and patch.
@@ -21,14 +21,14 @@ type Number = (u32, u32, u32);
 const OLDEST: Number = (1, 1, 5);
 const OLDEST_TEXT: &str = "1.1.5";
 
-/// Holes that let a container out, and the releases of each line that closed them.
+/// Container escape vulnerabilities, and the release of each branch that fixed them.
 const HOLES: [(&str, &[Number]); 3] = [
     ("CVE-2024-21626", &[(1, 1, 12)]),
     ("CVE-2024-45310", &[(1, 1, 14), (1, 2, 0)]),
     ("CVE-2025-31133, CVE-2025-52565, CVE-2025-52881", &[(1, 2, 8), (1, 3, 3), (1, 4, 0)]),
 ];
 
-/// runc with its state folder.
+/// The runc binary and its state directory.
 #[derive(Clone, Debug)]
 pub(super) struct Runc {
     pub(super) path: PathBuf,
@@ -37,21 +37,20 @@ pub(super) struct Runc {
     limit: Duration,
 }
 
-/// What runc's files tell of a container.
+/// A container's state according to runc's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Traces {
-    /// It is not made, or half.
+    /// Absent or partially created.
     Parts,
-    /// It is made and waits for its start.
+    /// Created but not started.
     Created,
-    /// It was started.
     Started,
 }
 
-/// What `runc --version` says.
+/// The parsed output of `runc --version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuncVersion {
-    /// The words after `runc version`.
+    /// The text after `runc version`.
     pub text: String,
     number: Number,
     /// The revision of Debian's package, which may hold fixes that the number does not show.
@@ -80,7 +79,7 @@ impl RuncVersion {
         self.number >= OLDEST
     }
 
-    /// Known holes of this version, as a warning for the log; none when there are none.
+    /// A log warning that lists this version's known vulnerabilities, if any.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let closed = |fixes: &[Number]| {
@@ -89,7 +88,7 @@ impl RuncVersion {
                 .any(|fix| (fix.0, fix.1) == (self.number.0, self.number.1) && self.number >= *fix)
                 || fixes.iter().all(|fix| self.number >= *fix)
         };
-        // Debian's 1.1.5+ds1-1+deb12u1 is 1.1.5 with the fix of the first hole.
+        // Debian's 1.1.5+ds1-1+deb12u1 backports the fix for the first CVE.
         let patched = usize::from(self.debian.is_some() && self.number >= OLDEST);
         let open = HOLES.iter().skip(patched).filter(|(_, fixes)| !closed(fixes));
         let names: Vec<&str> = open.map(|(name, _)| *name).collect();
@@ -109,7 +108,7 @@ impl RuncVersion {
 }
 
 impl Runc {
-    /// Asks the program for its version and checks it.
+    /// Locates runc and checks its version.
     pub(super) fn open(path: &Path, root: &Path) -> Result<Self, RuntimeError> {
         let own = std::env::var_os("PATH").unwrap_or_default();
         let path = &locate(path, &own)?;
@@ -129,12 +128,12 @@ impl Runc {
         self.root.join(id).exists()
     }
 
-    /// How far the container of this name has come, as far as runc's own files tell.
+    /// The container's state according to runc's files.
     pub(super) fn traces(&self, id: &str) -> Traces {
         traces(&self.root, id)
     }
 
-    /// Kills and forgets a container; none of that name is fine.
+    /// Force-deletes a container. Succeeds if it does not exist.
     pub(super) fn delete(&self, id: &str) -> Result<(), RuntimeError> {
         if !self.knows(id) {
             return Ok(());
@@ -162,8 +161,8 @@ pub(super) fn traces(root: &Path, id: &str) -> Traces {
     }
 }
 
-/// The program's absolute path: the shim, with another folder and another search path, is to run
-/// the one that was checked. A name alone is looked for in `own`, then where the shim would look.
+/// Resolves the absolute path, so that the shim runs the binary that was checked despite its
+/// different directory and `PATH`. A bare name is searched in `own`, then on the shim's `PATH`.
 fn locate(program: &Path, own: &OsStr) -> Result<PathBuf, RuntimeError> {
     let failed = |source| RuntimeError::NoRunc { path: program.to_owned(), source };
     if program.components().count() > 1 {
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_stands_still_is_not_waited_for() {
+    fn hung_runc_times_out() {
         let version = version("1.1.5", "x");
         let limit = Duration::from_millis(200);
         let path = child::program_that_stands_still("runc");
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_named() {
+    fn warning_lists_known_cves() {
         let plain = version("1.1.5", "v1.1.5-0-gf19387a6");
         assert!(plain.is_supported());
         assert!(plain.warning().unwrap().contains("CVE-2024-21626"));
@@ -239,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn old_and_strange_ones_are_refused() {
+    fn old_and_unparsable_versions_are_rejected() {
         assert!(!version("1.1.4", "x").is_supported());
         assert!(!version("1.0.0-rc93", "x").is_supported());
         assert!(version("1.3.0-rc.1", "x").is_supported());

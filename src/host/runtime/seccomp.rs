@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 
 const TABLE: &str = include_str!("seccomp.txt");
 
-/// Address families that a container may open sockets of: all below 12 and these. What is left
-/// out has no use in a container and a history of holes (AF_ALG, AF_VSOCK, AF_CAIF…).
+/// Allowed socket address families, in addition to all below 12. The rest have no use in a
+/// container and a history of vulnerabilities (AF_ALG, AF_VSOCK, AF_CAIF…).
 const SOCKET_FAMILIES: [u32; 24] = [
     13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36, 39, 41, 42, 43, 44,
 ];
 const SOCKET_FAMILY_LAST: u32 = 45;
 
-/// Personalities that change nothing of the security: Linux, 32-bit uname, UNAME26, and "tell".
+/// Personalities with no security impact: Linux, 32-bit uname, UNAME26, and the query value.
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// `CLONE_NEW*`: clone may make processes and threads, never namespaces.
@@ -42,8 +42,8 @@ pub(super) fn profile(bounding: &[String], arch: &str) -> Value {
             "index": 0, "value": CLONE_NAMESPACES, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"
         }]);
         rules.push(json!({"names": ["clone"], "action": "SCMP_ACT_ALLOW", "args": args}));
-        // Its flags are behind a pointer, which a filter cannot follow: "not there" makes
-        // programs use clone.
+        // A filter cannot inspect clone3's flags, which are behind a pointer. ENOSYS makes programs
+        // fall back to clone.
         let enosys = nix::libc::ENOSYS;
         rules.push(json!({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": enosys}));
     }
@@ -55,7 +55,7 @@ pub(super) fn profile(bounding: &[String], arch: &str) -> Value {
     })
 }
 
-/// A processor's own calls and those of the ones it also runs.
+/// The native architecture and its compatibility architectures.
 fn architectures(arch: &str) -> &'static [&'static str] {
     match arch {
         "x86_64" => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],

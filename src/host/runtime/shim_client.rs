@@ -27,8 +27,8 @@ fn failed(doing: &str, err: impl std::fmt::Display) -> RuntimeError {
 }
 
 impl ShimClient {
-    /// None when nobody takes connections in the folder `dir`: nobody is there, or it is a shim
-    /// that has not taken earlier ones for so long that no more can wait. Never blocks.
+    /// Connects to the shim in `dir` without blocking. Returns `None` if nothing is listening or
+    /// the listen backlog is full.
     pub(super) fn connect(dir: &Path) -> Result<Option<Self>, RuntimeError> {
         let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
         let dir = match nix::fcntl::open(dir, flags, Mode::empty()) {
@@ -38,7 +38,7 @@ impl ShimClient {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let fd = socket(AddressFamily::Unix, SockType::SeqPacket, flags, None)
             .map_err(|err| failed("make a socket", err))?;
-        // Short whatever the exec root is: a socket's address has room for 107 bytes.
+        // A socket address is limited to 107 bytes, so avoid including the exec root.
         let path = format!("/proc/self/fd/{}/shim.sock", dir.as_raw_fd());
         let address = UnixAddr::new(path.as_str()).map_err(|err| failed("make an address", err))?;
         match connect(fd.as_raw_fd(), &address) {
@@ -48,12 +48,12 @@ impl ShimClient {
         }
     }
 
-    /// Says hello: the shim answers with its state and tells of every change from here on.
+    /// Sends the handshake. The shim responds with its state and then reports every change.
     pub(super) fn hello(&self) -> Result<(), RuntimeError> {
         self.send(Request::Hello { version: VERSION })
     }
 
-    /// That the shim has left meanwhile is no error here: the next `receive` tells it.
+    /// Succeeds even if the shim has exited. The next `receive` reports that.
     pub(super) fn send(&self, request: Request) -> Result<(), RuntimeError> {
         let packet = request.encode();
         match send(self.fd.as_raw_fd(), packet.as_bytes(), MsgFlags::MSG_NOSIGNAL) {
@@ -62,7 +62,7 @@ impl ShimClient {
         }
     }
 
-    /// The next message, or none when the shim has gone or the time is up.
+    /// Waits for the next message, a disconnect or the deadline.
     pub(super) fn receive(&self, until: Instant) -> Result<Received, RuntimeError> {
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -86,7 +86,7 @@ impl ShimClient {
         }
     }
 
-    /// Waits until the shim's state satisfies `done`. None when the shim went before.
+    /// Waits until the shim's state satisfies `done`. Returns `None` if the shim exits first.
     pub(super) fn wait_state(
         &self,
         limit: Duration,
@@ -108,7 +108,7 @@ impl ShimClient {
         }
     }
 
-    /// Sends a request and waits for its own answer.
+    /// Sends a request and waits for its response.
     pub(super) fn ask(&self, request: Request, limit: Duration) -> Result<Answer, RuntimeError> {
         self.send(request)?;
         let until = Instant::now() + limit;
@@ -129,7 +129,7 @@ impl ShimClient {
     }
 }
 
-/// What came over the socket.
+/// The result of `receive`.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "lives on the stack for one turn")]
 pub(super) enum Received {
@@ -138,7 +138,7 @@ pub(super) enum Received {
     Late,
 }
 
-/// How a request went.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Done,
@@ -156,7 +156,7 @@ impl AsFd for ShimClient {
     }
 }
 
-/// Nothing more will change.
+/// Whether the state is terminal.
 pub(super) fn is_final(state: &State) -> bool {
     matches!(state.phase, Phase::Exited | Phase::Failed)
 }
@@ -166,9 +166,9 @@ mod tests {
     use super::*;
     use nix::sys::socket::socketpair;
 
-    /// A container that ends at once is over, and its shim gone, before its start was asked about.
+    /// A short-lived container and its shim can exit before the daemon checks on the start.
     #[test]
-    fn a_shim_that_left_is_gone_and_no_error() {
+    fn exited_shim_is_not_an_error() {
         let flags = SockFlag::SOCK_CLOEXEC;
         let (fd, shim) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, flags).expect("socketpair");

@@ -1,4 +1,4 @@
-//! What is asked of the shim of a container that is made: its start, signals, its end.
+//! Starts, signals and stops a created container through its shim.
 
 use std::time::{Duration, Instant};
 
@@ -10,21 +10,21 @@ use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::failpoint::{Point, hit};
 
-/// How long a shim may take to say how much of its log is lost.
+/// Timeout for querying a shim's log counters.
 const COUNTS_LIMIT: Duration = Duration::from_millis(200);
 
 impl Runtime {
-    /// Starts the container. Returns the host's number of its first process, 0 when that has
-    /// ended already.
+    /// Starts the container. Returns the host pid of its init process, or 0 if it has already
+    /// exited.
     ///
     /// # Errors
-    /// With runc's words, or when there is no such container.
+    /// If runc fails or the container does not exist.
     pub fn start(&self, task: TaskId) -> Result<u32, RuntimeError> {
         self.start_by(task, None).map(Option::unwrap_or_default)
     }
 
-    /// The same, unless it is later than `by` when the container could be released: then it is left
-    /// as it was made, and there is no number.
+    /// Like `start`, but returns `None` and leaves the container unstarted if the deadline `by` has
+    /// passed.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -34,7 +34,7 @@ impl Runtime {
             return self.ended_or_missing(task).map(Some);
         };
         client.hello()?;
-        // One that does not even say how it is will not get on with the start.
+        // A shim that does not report its state will not complete the start either.
         if self.or_end(task, &places, client.wait_state(SHIM_LIMIT, |_| true))?.is_none() {
             return self.ended_or_missing(task).map(Some);
         }
@@ -53,11 +53,11 @@ impl Runtime {
         Ok(Some(state.filter(|state| !is_final(state)).map_or(0, |state| state.pid)))
     }
 
-    /// A shim that has left did so because its container ran and ended.
+    /// Handles a missing shim, which is expected only if the container ran and exited.
     fn ended_or_missing(&self, task: TaskId) -> Result<u32, RuntimeError> {
         match self.exit_record(task)? {
             Some(_) => Ok(0),
-            // Another try would find the same.
+            // A retry would not help.
             None => {
                 let text = "the container was not started: its shim is gone";
                 Err(RuntimeError::Runc(text.to_owned()))
@@ -65,8 +65,8 @@ impl Runtime {
         }
     }
 
-    /// Hands an answer on; a shim that gave none is ended with its container, which has not run:
-    /// the next try finds a clean place.
+    /// Returns `answer`. If it is an error, first kills the shim and its unstarted container, so
+    /// that a retry starts clean.
     pub(super) fn or_end<T>(
         &self,
         task: TaskId,
@@ -83,7 +83,7 @@ impl Runtime {
     /// Sends a signal to the container's first process. False when there is none any more.
     ///
     /// # Errors
-    /// When the shim does not answer or the signal is none.
+    /// If the shim does not respond or the signal is invalid.
     pub fn signal(&self, task: TaskId, number: i32) -> Result<bool, RuntimeError> {
         let places = self.places(task);
         let until = Instant::now() + SHIM_LIMIT;
@@ -97,7 +97,7 @@ impl Runtime {
                 Answer::Gone if Instant::now() >= until => {
                     return Err(RuntimeError::Shim("closes every connection".to_owned()));
                 }
-                // It left, or had no place for one more connection.
+                // The shim exited or reached its connection limit.
                 Answer::Gone => {
                     nix::poll::poll(&mut [], 2u16).doing("wait for the shim in", &places.exec)?;
                 }
@@ -120,8 +120,8 @@ impl Runtime {
         Ok(sent)
     }
 
-    /// The same, because its machine goes down: after the next boot it has not ended, but is gone as after a
-    /// power cut, whatever it made of its signal.
+    /// Stops the container for a host shutdown. After the next boot it counts as lost, as after a
+    /// power cut, regardless of how it exited.
     ///
     /// # Errors
     /// As [`stop`](Self::stop).
@@ -132,8 +132,8 @@ impl Runtime {
         self.stop(task)
     }
 
-    /// Ends the container: its first process and with it all others. Where its shim does not do
-    /// that, the shim ends too, and how the container ended is not known.
+    /// Kills the container's init process, and thereby all others. If the shim fails to do so, it
+    /// is killed too and the exit status is lost.
     ///
     /// # Errors
     /// When something cannot be killed.
@@ -149,15 +149,15 @@ impl Runtime {
         Ok(sent)
     }
 
-    /// Lets a container that is paused act on its signal, as `runc kill` does.
+    /// Thaws a paused container so that it handles its signal, as `runc kill` does.
     fn thaw(&self, task: TaskId) {
         if let Err(err) = self.cgroups.thaw(&task.to_string()) {
             log::warn!("task {task}: cannot let it go on: {}", err.full_text());
         }
     }
 
-    /// Log entries that a running container's shim wrote and dropped. None when it does not say so at
-    /// once: nobody waits for that.
+    /// How many log entries a running container's shim wrote and dropped. `None` unless the shim
+    /// responds promptly.
     #[must_use]
     pub fn log_counts(&self, task: TaskId) -> Option<(u64, u64)> {
         log_counts(&self.places(task))

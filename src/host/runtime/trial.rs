@@ -1,4 +1,4 @@
-//! Tries on this machine what containers need of it, and leaves nothing behind.
+//! Checks that this host can run containers, leaving nothing behind.
 
 use std::path::Path;
 use std::thread;
@@ -20,8 +20,8 @@ pub fn runc_version() -> Result<RuncVersion, RuntimeError> {
     Runc::open("runc".as_ref(), "/".as_ref()).map(|runc| runc.version)
 }
 
-/// Mounts a container's root file system whose writable layer is below `folder`, in a mount namespace
-/// that ends with the call. Needs root.
+/// Test-mounts an overlay with its writable layer under `folder`, in a temporary mount namespace.
+/// Needs root.
 ///
 /// # Errors
 /// Where the kernel has no overlayfs, or none on the file system of `folder`.

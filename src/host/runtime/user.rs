@@ -1,8 +1,8 @@
-//! Who a container's process runs as: `user[:group]` by name or number, resolved in the texts of
-//! the image's `passwd` and `group`.
+//! Resolves a container's `user[:group]`, by name or number, against the image's `passwd` and
+//! `group` files.
 //!
-//! Numbers need no entry. A name that is only digits is a number. Without a group, the user's own
-//! one and those that list it apply; with one, only that.
+//! Numeric ids need no entry, and an all-digit name is a numeric id. Without a group, the user's
+//! primary and supplementary groups apply. With a group, only that group applies.
 
 use super::error::RuntimeError;
 
@@ -20,7 +20,7 @@ pub(super) struct User {
     pub(super) groups: Vec<u32>,
 }
 
-/// One usable line: name, id and the fields behind.
+/// Parses each valid line into name, id and remaining fields.
 fn entries(text: &str) -> impl Iterator<Item = (&str, u32, Vec<&str>)> {
     text.lines().filter_map(|line| {
         let mut fields = line.trim().split(':');
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_there_is_told() {
+    fn unknown_users_and_groups_are_errors() {
         let text = "unable to find user nope: no matching entries in passwd file";
         assert_eq!(check("nope", &[]), Err(text.to_owned()));
         let text = "unable to find group nope: no matching entries in group file";

@@ -1,11 +1,11 @@
 //! Volumes of the local driver: `volumes/NAME/_data` below the data root. A volume with driver
 //! options is a mount instead; see `options` and `mounter`.
 //!
-//! A volume appears by a rename, so there is never half of one. One lock orders making and removing;
-//! how one is filled from an image is beside, in `fill`.
+//! A volume is created by an atomic rename. One lock serializes creation and removal. `fill`
+//! populates a volume from an image.
 //!
-//! A volume vanishes by a rename too, to `.-NUMBER`, before its content goes. What a daemon that
-//! died left under such a name, or half-made under `.NAME`, the next one clears.
+//! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
+//! deletes such leftovers, and partially created `.NAME` directories.
 
 mod driver;
 mod fill;
@@ -39,7 +39,7 @@ use crate::model::volume::is_node_local;
 use crate::model::volume_options::MountOptions;
 use crate::model::wire::Kind;
 
-/// The longest name of a volume; a folder's name cannot be longer.
+/// The file system's limit on the length of a directory name.
 const NAME_BYTES_MAX: usize = 255;
 
 const DATA: &str = "_data";
@@ -51,8 +51,8 @@ const ABOUT_VERSION: u16 = 1;
 /// Version of a task's list of volumes.
 const LIST_VERSION: u16 = 1;
 
-/// What a volume that is being removed is called, and a copy that may fill one, before its number: no
-/// volume's name, nor that of a half-made one.
+/// Name prefix of volumes being removed and of temporary copies. Cannot collide with a complete or
+/// partially created volume.
 const GONE: &str = ".-";
 
 /// The volumes of one data root.
@@ -60,7 +60,7 @@ const GONE: &str = ".-";
 pub struct Volumes {
     root: PathBuf,
     lock: Mutex<()>,
-    /// The number of the next folder that is removed.
+    /// Counter for the names of temporary directories.
     gone: AtomicU64,
     index: Index,
     mounter: Mounter,
@@ -69,19 +69,16 @@ pub struct Volumes {
 /// One volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// Its name.
     pub name: String,
-    /// Its labels.
     pub labels: Labels,
     /// Its driver options, which may contain a password.
     pub options: Labels,
-    /// When it was made.
     pub created: Wall,
     /// Where its content is.
     pub mountpoint: PathBuf,
 }
 
-/// What is kept about a volume besides its content.
+/// A volume's metadata.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct About {
     labels: Labels,
@@ -89,8 +86,8 @@ struct About {
 }
 
 impl About {
-    /// Without its file, or with a damaged one, a volume is still a volume: labels are a
-    /// convenience, data is not.
+    /// Falls back to defaults if the file is missing or corrupt, because lost labels must not make
+    /// the data inaccessible.
     fn read(folder: &Path) -> Self {
         let path = folder.join(ABOUT);
         match ledger::read(&path, Kind::VOLUME, ABOUT_VERSION) {
@@ -102,7 +99,7 @@ impl About {
         }
     }
 
-    /// Labels are the user's and made durable; a time alone is not worth two syncs.
+    /// Syncs only if there are labels. A timestamp alone is not worth two syncs.
     fn write(&self, folder: &Path) -> Result<(), RuntimeError> {
         let path = folder.join(ABOUT);
         let write: fn(&Path, Kind, u16, &Self) -> Result<(), LedgerError> =
@@ -120,8 +117,8 @@ fn failed(path: &Path, err: LedgerError) -> RuntimeError {
     }
 }
 
-/// Writes down which volumes a task uses, before it uses them. Durable: an ended task still holds its
-/// volumes, after a power cut too.
+/// Persists a task's volume list before it uses them. Synced, because an exited task still holds
+/// its volumes after a power cut.
 pub(super) fn write_list(path: &Path, names: &[String]) -> Result<(), RuntimeError> {
     if names.is_empty() {
         return unless_absent(std::fs::remove_file(path)).doing("remove", path);
@@ -163,8 +160,8 @@ impl Volumes {
         &self.index
     }
 
-    /// Clears what an earlier daemon was making or removing when it died, on a thread that ends
-    /// with that: there may be much of it.
+    /// Deletes directories left by an interrupted creation or removal. Uses a background thread,
+    /// because they may be large.
     fn clear_leftovers(&self) -> Result<(), RuntimeError> {
         let mut left = Vec::new();
         for entry in std::fs::read_dir(&self.root).doing("list the volumes in", &self.root)? {
@@ -182,7 +179,7 @@ impl Volumes {
         }
         let mut gone = Vec::new();
         for (path, is_aside) in left {
-            // Renamed first: from here on the name may be needed for a new volume.
+            // Rename first, because a new volume may need the name.
             gone.push(if is_aside { path } else { self.put_aside(&path)? });
         }
         let clear = move || {
@@ -200,22 +197,22 @@ impl Volumes {
         thread.map(drop).doing("start a thread to clear", &self.root)
     }
 
-    /// Gives a folder that is to be removed a name of its own.
+    /// Renames a directory to a unique temporary name before its removal.
     fn put_aside(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
         let aside = self.aside();
         std::fs::rename(path, &aside).doing("remove the volume", path)?;
         Ok(aside)
     }
 
-    /// A name that nothing has; what is left there the next daemon clears.
+    /// An unused temporary path, which is deleted at the next startup if it still exists.
     fn aside(&self) -> PathBuf {
         let number = self.gone.fetch_add(1, Ordering::Relaxed);
         self.root.join(format!("{GONE}{number}"))
     }
 
-    /// The name of the anonymous volume of `task` at `target`: 64 hexadecimal digits, the first
-    /// half the task's, so that it goes with the task and a retry finds it again. However the
-    /// target is written, its name is the same.
+    /// The name of the anonymous volume of `task` at `target`: 64 hex digits, of which the first
+    /// half is the task id. This ties the volume to the task and lets a retry find it. The target
+    /// is normalized first.
     #[must_use]
     pub fn anonymous_name(task: TaskId, target: &str) -> String {
         let target = clean(target);
@@ -340,7 +337,7 @@ impl Volumes {
     fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
         let early = self.root.join(format!(".{name}"));
         if early.exists() {
-            // Of a try that failed. What cannot be removed is not in the way.
+            // Left by a failed attempt. After the rename, a failure to delete it is harmless.
             let aside = self.put_aside(&early)?;
             if let Err(err) = remove_tree(&aside) {
                 log::error!("{}", err.full_text());
@@ -365,8 +362,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Removes a volume that none of `users` uses: the second of each pair are its volumes, and
-    /// its anonymous ones are its own whether or not they are listed. Returns the bytes of its files.
+    /// Removes a volume unless one of `users` uses it. A task's anonymous volumes count as used
+    /// even if unlisted. Returns the bytes freed.
     pub(super) fn remove(
         &self,
         name: &str,
@@ -394,7 +391,7 @@ impl Volumes {
     pub(super) fn remove_of(&self, task: TaskId) -> Result<(), RuntimeError> {
         for volume in self.list()?.iter().filter(|volume| is_anonymous_of(task, &volume.name)) {
             let guard = self.guard();
-            // Unless somebody has just removed it.
+            // It may have been removed concurrently.
             if self.get(&volume.name).is_some() {
                 remove_tree(&self.detach(&volume.name, guard)?)?;
             }

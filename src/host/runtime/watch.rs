@@ -1,8 +1,8 @@
-//! The thread that waits for the ends of all containers.
+//! The thread that waits for container exits.
 //!
-//! It holds one connection to each shim. A shim that says that its container ended is dismissed
-//! once the exit record is durable; one that closes without a word is lost, and its container is
-//! stopped before its exit is reported.
+//! It holds one connection to each shim. After a shim reports an exit and has persisted the exit
+//! record, it is told to quit. If a shim dies without reporting, its container is stopped before
+//! the exit is reported.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,13 +21,13 @@ use super::{EVENTS_MAX, ExitEvent, ExitRecord, Places, RuntimeConfig, Shared, ha
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Phase, Reply, Request};
 
-/// How often it is tried to connect to a shim that takes no connection.
+/// Retry interval for a shim that does not accept connections.
 const CONNECT_EVERY: Duration = Duration::from_secs(1);
 
 /// A task to be watched, with a connection to its shim if there is one yet.
 type New = (TaskId, Option<ShimClient>);
 
-/// The handle of the thread; it ends when this is dropped.
+/// Handle to the thread, which exits when this is dropped.
 #[derive(Debug)]
 pub(super) struct Watcher {
     new: Shared<Vec<New>>,
@@ -37,17 +37,17 @@ pub(super) struct Watcher {
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-/// The thread's own side.
+/// The thread's state.
 struct Watch {
     config: RuntimeConfig,
     new: Shared<Vec<New>>,
-    /// All shims are to be spoken to.
+    /// Set to resend the handshake to all shims.
     greet: Arc<AtomicBool>,
     wake: Arc<EventFd>,
     stop: Arc<AtomicBool>,
     events: Sender<ExitEvent>,
     shims: Vec<(TaskId, ShimClient)>,
-    /// Tasks whose shim is there and takes no connection.
+    /// Tasks whose shim is alive but not accepting connections.
     unconnected: Vec<TaskId>,
 }
 
@@ -78,17 +78,18 @@ impl Watcher {
         Ok((Self { new, greet, wake, stop, thread: Some(thread) }, receiver))
     }
 
-    /// Hands a connection over that has said hello. A second one for a task does no harm.
+    /// Takes over a connection that has sent its handshake. A duplicate for the same task is
+    /// harmless.
     pub(super) fn watch(&self, task: TaskId, client: ShimClient) {
         self.watch_new(task, Some(client));
     }
 
-    /// Watches a task whose shim takes no connection now.
+    /// Watches a task whose shim is not accepting connections.
     pub(super) fn watch_unconnected(&self, task: TaskId) {
         self.watch_new(task, None);
     }
 
-    /// Says hello to all shims once more: they look at the lease then.
+    /// Resends the handshake to all shims, which makes them reread the lease.
     pub(super) fn greet(&self) {
         self.greet.store(true, Ordering::Release);
         self.wake();
@@ -101,7 +102,7 @@ impl Watcher {
 
     fn wake(&self) {
         if let Err(err) = self.wake.write(1) {
-            // Only a full counter can be in the way, and then it wakes anyhow.
+            // This fails only if the counter is full, which wakes the thread anyway.
             log::debug!("cannot wake the thread that waits for containers: {err}");
         }
     }
@@ -123,7 +124,7 @@ fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What a look at one shim led to.
+/// What to do with a shim's connection after polling it.
 enum Look {
     Keep,
     Drop,
@@ -133,16 +134,16 @@ enum Look {
 
 /// What becomes of a task without a connection.
 enum Next {
-    /// Its end was told, or there is nobody to tell.
+    /// The exit was reported, or needs no report.
     Over,
     Connected(ShimClient),
-    /// Its shim is there and takes no connection.
+    /// The shim is alive but not accepting connections. Retry later.
     Later,
 }
 
 impl Watch {
     fn run(&mut self) {
-        // When shims that take no connection are tried again, whatever the others say meanwhile.
+        // The next reconnect attempt, independent of traffic from other shims.
         let mut next_try = Instant::now();
         while !self.stop.load(Ordering::Acquire) {
             let mut polls = vec![readable(&*self.wake)];
@@ -198,7 +199,7 @@ impl Watch {
 
     fn greet_all(&self) {
         for (task, client) in &self.shims {
-            // One that has gone is seen to have, and another connection begins with a hello.
+            // A disconnect is detected by polling, and a reconnect sends the handshake again.
             if let Err(err) = client.hello() {
                 log::debug!("task {task}: {}", err.full_text());
             }
@@ -213,7 +214,7 @@ impl Watch {
                 if !state.record_saved {
                     return Look::Keep;
                 }
-                // A shim that cannot be told so leaves because nobody is connected.
+                // If this fails, the shim exits once it has no connections.
                 if let Err(err) = client.send(Request::Bye) {
                     log::debug!("{}", err.full_text());
                 }
@@ -224,8 +225,8 @@ impl Watch {
         }
     }
 
-    /// There is no connection. Either the shim did its work, or it was killed, or it cut the
-    /// connection off, and then there is a new one.
+    /// Handles a lost connection. The shim finished, was killed, or dropped the connection, in
+    /// which case this reconnects.
     fn gone(&self, task: TaskId) -> Next {
         let places = Places::new(&self.config, task);
         match has_shim(&places) {
@@ -235,7 +236,7 @@ impl Watch {
                 {
                     return Next::Connected(client);
                 }
-                // It is going, or stands still.
+                // The shim is exiting or hung.
                 log::debug!("the shim of task {task} took no new connection");
                 return Next::Later;
             }
@@ -243,7 +244,7 @@ impl Watch {
             Err(err) => log::warn!("task {task}: {}", err.full_text()),
         }
         if !places.exec.exists() {
-            // Cleaned up: there is nobody to tell about it.
+            // Already cleaned up, so there is nothing to report.
             return Next::Over;
         }
         if let Some(orphan) = Orphan::find(&self.config, task) {
@@ -278,7 +279,7 @@ impl Watch {
     }
 
     fn tell(&self, task: TaskId, exit: ExitRecord) {
-        // Fails only when nobody listens any more.
+        // Fails only if the receiver was dropped.
         if self.events.send_blocking(ExitEvent { task, exit }).is_err() {
             log::debug!("nobody listens for the end of task {task}");
         }

@@ -1,4 +1,4 @@
-//! The vault on a real disk, cut off behind every step.
+//! Tests the vault on a real disk, with a simulated crash after each step.
 
 use std::path::Path;
 
@@ -46,20 +46,20 @@ impl Root {
         }
     }
 
-    /// Both keys come out as they went in.
+    /// Asserts that both keys read back unchanged.
     fn check(&self, vault: &Vault) {
         assert_eq!(shown(&vault.log_key().unwrap()), self.log_key);
         let read = vault.credentials().unwrap().unwrap();
         assert_eq!(read.key().pkcs8(), self.node_key);
     }
 
-    /// Whether each of the two keys can be read by anybody.
+    /// Whether the log key and the node key are unsealed.
     fn open_files(&self) -> (bool, bool) {
         let sealed = Credentials::shown(self.data.path()).unwrap().unwrap().sealed;
         (key::load_or_create_key(&self.data.raft()).is_ok(), !sealed)
     }
 
-    /// As a crash leaves it: these files are as they were in the copy.
+    /// Simulates a crash by restoring these files from the copy.
     fn put_back(&self, from: &Path, files: &[&str]) {
         for file in files {
             std::fs::copy(from.join(file), self.data.path().join(file)).unwrap();
@@ -96,7 +96,7 @@ fn opened(found: Found) -> Vault {
     }
 }
 
-/// A key's bytes, which it tells nobody: what it derives from a salt stands for them.
+/// A fingerprint for comparison, because the key does not expose its bytes.
 fn shown(key: &LogKey) -> String {
     key.fingerprint()
 }
@@ -106,7 +106,7 @@ fn unlock_key(n: u8) -> UnlockKey {
 }
 
 #[test]
-fn the_file_is_frozen() {
+fn file_format_is_stable() {
     let secret = Secret::new([1; 32]).seal_with([0x22; 32], PURPOSE, b"", &[0x11; 32]);
     let files = [
         File::Off { version: 300, secret: None },
@@ -123,7 +123,7 @@ fn the_file_is_frozen() {
 }
 
 #[test]
-fn on_another_key_and_off() {
+fn enable_rotate_and_disable() {
     let root = Root::new("turns");
     let vault = root.open();
     assert_eq!(vault.turn(5, Some(&unlock_key(1))).unwrap(), Turned::On);
@@ -132,7 +132,7 @@ fn on_another_key_and_off() {
     assert!(root.locked().open(&unlock_key(2)).is_none());
     let vault = root.locked().open(&unlock_key(1)).unwrap();
     root.check(&vault);
-    // What a log that is behind says.
+    // Stale versions from a lagging log are ignored.
     assert_eq!(vault.turn(4, None).unwrap(), Turned::Nothing);
     assert_eq!(vault.turn(5, None).unwrap(), Turned::Nothing);
     assert_eq!(vault.turn(6, Some(&unlock_key(1))).unwrap(), Turned::Nothing);
@@ -159,7 +159,7 @@ impl Root {
 }
 
 #[test]
-fn a_crash_behind_any_step_leaves_keys_that_open_and_the_rest_is_done_later() {
+fn keys_open_after_a_crash_at_any_step() {
     for cut in [&[LOG, NODE][..], &[NODE], &[LOG], &[]] {
         let root = Root::new("crash");
         let before = root.copy("crash-before");
@@ -171,7 +171,7 @@ fn a_crash_behind_any_step_leaves_keys_that_open_and_the_rest_is_done_later() {
         assert_eq!(root.open_files(), (false, false), "{cut:?}");
         root.check(&vault);
 
-        // And off: the vault is open then, the keys are sealed still.
+        // Crash while disabling: the vault is open but the keys are still sealed.
         let before = root.copy("crash-before");
         let secret = root.secret(1);
         vault.turn(6, None).unwrap();
@@ -190,10 +190,10 @@ fn a_crash_behind_any_step_leaves_keys_that_open_and_the_rest_is_done_later() {
 }
 
 #[test]
-fn what_the_disk_refuses_is_done_the_next_time() {
+fn failed_write_is_completed_by_the_next_call() {
     let root = Root::new("refused");
     let vault = root.open();
-    // Nothing can be written under this name.
+    // A directory at this path makes the write fail.
     let block = root.data.path().join("node/certificate.tmp");
     std::fs::create_dir(&block).unwrap();
     assert!(vault.turn(5, Some(&unlock_key(1))).is_err());
@@ -207,7 +207,7 @@ fn what_the_disk_refuses_is_done_the_next_time() {
 }
 
 #[test]
-fn a_torn_vault_is_told_and_opens_nothing() {
+fn truncated_vault_is_an_error() {
     let root = Root::new("torn");
     root.open().turn(5, Some(&unlock_key(1))).unwrap();
     let file = root.data.path().join(VAULT);
@@ -238,7 +238,7 @@ fn a_worker_is_never_locked() {
     let vault = root.open();
     vault.turn(5, Some(&unlock_key(1))).unwrap();
     vault.keep(&credentials(Role::Worker)).unwrap();
-    // It is to be a manager again before its own has ended.
+    // The node is promoted again before its previous manager has shut down.
     vault.keep(&credentials(Role::Manager)).unwrap();
     vault.give_up().unwrap();
     assert!(root.open().credentials().unwrap().is_some());

@@ -1,10 +1,10 @@
-//! Subnets of networks: cut from the cluster's pools, clear of each other and of what the nodes
-//! reach by themselves.
+//! Allocates network subnets from the cluster's address pools, avoiding other networks and the
+//! nodes' own routes.
 //!
-//! A node sends what goes to a network's subnet to the cluster, so a subnet over its own LAN would
-//! cut containers off from that. Where the user names no pool, the first of [`POOLS`] is taken that
-//! none of the founder's routes touches: a LAN in 10/8 often has more of it behind its router than
-//! the node's routes say.
+//! A node routes a network's subnet to the cluster, so a subnet that overlaps its LAN would cut
+//! containers off from that LAN. By default, the cluster uses the first of [`POOLS`] that overlaps
+//! no route of the first node. The whole pool is avoided because a LAN in 10/8 often extends beyond
+//! what the node's routes show.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -18,26 +18,25 @@ const fn block(a: u8, b: u8, prefix: u8) -> Subnet {
     Subnet { base: Ipv4Addr::new(a, b, 0, 0), prefix }
 }
 
-/// Pools where the user names none: Docker's, the other private ones, the carriers' (RFC 6598).
+/// Default pools: Docker's, the other private ranges, and carrier-grade NAT (RFC 6598).
 pub const POOLS: [Subnet; 4] =
     [block(10, 0, 8), block(172, 16, 12), block(192, 168, 16), block(100, 64, 10)];
 
-/// Length of a subnet's prefix where the user names none, as in Docker.
+/// Default subnet prefix length, as in Docker.
 pub const PREFIX: u8 = 24;
 
-/// What a new cluster cuts its first two networks from.
+/// The pools and initial subnets of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct First {
-    /// The cluster's pools.
     pub pools: Vec<Subnet>,
-    /// Of published ports.
+    /// The subnet for tasks that publish ports.
     pub ingress: Subnet,
-    /// Of tasks without any: at the end of the first pool and larger, for all of them are on it.
+    /// The subnet for all other tasks. Larger, and placed at the end of the first pool.
     pub gwbridge: Subnet,
 }
 
-/// The first networks of a cluster whose founder has these routes, cut from the pools that the user
-/// named; `None` when those have no room for them.
+/// Picks a new cluster's subnets from the `named` pools or the defaults, avoiding the first node's
+/// `routes`. Returns `None` if they do not fit.
 #[must_use]
 pub fn first(named: &[Subnet], prefix: u8, routes: &[Subnet]) -> Option<First> {
     let cut = |pools: &[Subnet], taken: &[Subnet]| {
@@ -75,16 +74,16 @@ pub fn next(store: &Store) -> Option<Subnet> {
     beside(&[&taken[..], &wide].concat()).or_else(|| beside(&taken))
 }
 
-/// Whether a route leads to all of a pool, as that of a VPN to 10/8: one node with such a route would leave no room
-/// for any network of the swarm. So where there is nothing else, networks are laid over it; its node still reaches
-/// what is beside them.
+/// Whether a route covers a whole pool, such as a VPN route to 10/8. One such route would leave no
+/// space for any network, so networks may overlap it as a last resort. The node still reaches the
+/// rest of the route.
 fn covers_pool(store: &Store, route: Subnet) -> bool {
     let pools = store.cluster().map_or(&[][..], |cluster| &cluster.pools);
     let covers = |pool: &Subnet| route.prefix <= pool.prefix && route.contains(pool.base);
     route.prefix <= WIDE_PREFIX_MAX && pools.iter().any(covers)
 }
 
-/// Addresses of tasks whose network is gone: what is left of them still answers there.
+/// Addresses still held by tasks whose network was removed.
 fn left_over(store: &Store) -> impl Iterator<Item = (Subnet, &Task)> {
     let all = store.tasks().flat_map(|task| task.addresses.iter().map(move |it| (task, it)));
     let left = all.filter(|(_, address)| store.network(address.network).is_none());
@@ -108,7 +107,7 @@ fn free(pools: &[Subnet], prefix: u8, taken: &[Subnet]) -> Option<Subnet> {
     })
 }
 
-/// Who has addresses of this block already, in words.
+/// Describes what already uses addresses in this block, for an error message.
 #[must_use]
 pub fn holder(store: &Store, block: Subnet) -> Option<String> {
     let network = store.networks().find(|network| network.subnet.overlaps(block));
@@ -148,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_keeps_clear_of_its_founders_lan() {
+    fn initial_subnets_avoid_the_first_nodes_routes() {
         for (named, prefix, routes, expected) in [
             (&[][..], 24, &[][..], Some("10.0.0.0/8 10.0.0.0/24 10.255.0.0/16")),
             (&[], 24, &["192.168.1.0/24"], Some("10.0.0.0/8 10.0.0.0/24 10.255.0.0/16")),
@@ -159,7 +158,7 @@ mod tests {
                 &["192.168.1.0/24", "10.0.0.53/32"],
                 Some("172.16.0.0/12 172.16.0.0/24 172.31.0.0/16"),
             ),
-            // Every pool is touched: the first one with room.
+            // Every pool overlaps a route, so the first with free space is used.
             (
                 &[],
                 24,
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_network_has_the_lowest_block_that_is_nobodys() {
+    fn new_network_gets_the_lowest_free_block() {
         let mut cluster = fixture::cluster(5);
         cluster.pools = vec![subnet("10.0.0.0/22"), subnet("10.9.0.0/24")];
         let mut node = fixture::node(1);
@@ -226,7 +225,7 @@ mod tests {
             format!("10.0.2.5 of task {task}, which is not gone yet although its network is");
         assert_eq!(holder("10.0.2.0/24"), Some(left));
         assert_eq!(holder("10.0.3.0/24"), None);
-        // A VPN to everything leaves room, and a pool that it does not lead to comes first.
+        // A route that covers a whole pool does not block it, but other pools are preferred.
         let with_route = |text: &str| {
             let mut node = fixture::node(2);
             node.description.routes = vec![subnet(text)];

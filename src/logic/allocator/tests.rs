@@ -1,4 +1,4 @@
-//! Addresses and published ports, case by case and at random.
+//! Unit and property tests of address and port allocation.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ fn write(store: &mut Store, change: Change) {
     store.apply(store.index() + 1, &entry);
 }
 
-/// Gives a new task the next address; its last byte.
+/// Allocates the next address to a new task and returns its last octet.
 fn lease(store: &mut Store, network: &Network, id: u128) -> Option<u8> {
     let address = Picker::default().pick(store, network)?;
     let mut task = fixture::task(id, 1);
@@ -68,7 +68,7 @@ fn a_batch_leases_nothing_twice_and_nothing_that_is_taken() {
 }
 
 #[test]
-fn a_network_without_room_for_a_task_gives_nothing() {
+fn tiny_subnets_have_at_most_one_address() {
     for prefix in [30, 31, 32] {
         let network = fixture::network(1, INGRESS, prefix);
         let picked = Picker::default().pick(&Store::default(), &network);
@@ -77,7 +77,7 @@ fn a_network_without_room_for_a_task_gives_nothing() {
 }
 
 #[test]
-fn a_task_is_on_the_network_that_its_ports_want() {
+fn primary_network_depends_on_published_ports() {
     let object = |id, name| Object::Network(Box::new(fixture::network(id, name, 24)));
     let both = fixture::store(vec![object(1, INGRESS), object(2, GWBRIDGE)]);
     let other = fixture::store(vec![object(3, "other")]);
@@ -122,7 +122,7 @@ fn a_task_has_an_address_on_each_of_its_networks() {
 }
 
 #[test]
-fn a_service_has_a_virtual_address_on_each_network_unless_it_wants_none() {
+fn service_gets_a_vip_per_network_unless_dnsrr() {
     let object = |id, name| Object::Network(Box::new(fixture::network(id, name, 29)));
     let store = fixture::store(vec![object(1, INGRESS), object(3, "a"), object(4, "b")]);
     let attach = |id| NetworkAttachment { network: NetworkId::new(id), aliases: Vec::new() };
@@ -144,7 +144,7 @@ fn a_service_has_a_virtual_address_on_each_network_unless_it_wants_none() {
     assert_eq!(lease(&[3, 4], Dnsrr), Ok(vec![]));
 }
 
-/// One port: number (0: any), target, mode.
+/// A port. `published` 0 means dynamic.
 fn port(published: u16, target: u16, mode: PublishMode) -> Port {
     Port { target, ..fixture::port(published, mode) }
 }
@@ -188,7 +188,7 @@ fn a_port_is_refused_when_either_service_publishes_it_on_every_node() {
         (Ingress, Ingress, 80, Protocol::Tcp, &on_all),
         (Ingress, Host, 80, Protocol::Tcp, &on_all),
         (Host, Ingress, 80, Protocol::Tcp, &on_host),
-        // Two of these are the scheduler's business.
+        // The scheduler handles conflicts between host-mode ports.
         (Host, Host, 80, Protocol::Tcp, &None),
         (Ingress, Ingress, 80, Protocol::Udp, &None),
         (Ingress, Ingress, 81, Protocol::Tcp, &None),
@@ -227,11 +227,11 @@ fn a_port_on_one_address_leaves_the_others_free() {
         (on(a, ""), on(b, ""), true),
         (on(a, ""), on(a, ""), false),
         (on(a, ""), on(None, ""), false),
-        // It is all of them.
+        // 0.0.0.0 covers all addresses.
         (on(a, ""), on(Some([0, 0, 0, 0]), ""), false),
         (on(None, "eth0"), on(None, "eth1"), true),
         (on(None, "eth0"), on(None, "eth0"), false),
-        // The link may have the address.
+        // The interface might have that address.
         (on(None, "eth0"), on(a, ""), false),
     ] {
         let store = store(vec![holding(1, vec![held.clone()])]);
@@ -247,7 +247,7 @@ fn a_port_on_one_address_leaves_the_others_free() {
 }
 
 #[test]
-fn an_internal_network_alone_gives_no_way_out() {
+fn internal_only_task_gets_no_outbound_address() {
     let object = |id, name, internal| {
         Object::Network(Box::new(Network { internal, ..fixture::network(id, name, 29) }))
     };
@@ -296,9 +296,9 @@ fn a_service_keeps_its_own_ports() {
     assert_eq!(leased(&store, &[port(80, 80, PublishMode::Host)], &[]), Ok(vec![80]));
 }
 
-/// Nodes tell each other of a port by its number alone.
+/// Nodes identify a published port to each other by its number alone.
 #[test]
-fn a_port_on_two_addresses_leads_to_one_port_of_the_task() {
+fn same_port_on_two_addresses_needs_the_same_target() {
     let on =
         |last: u8, target| Port { host_ip: Some([192, 0, 2, last].into()), ..ingress(80, target) };
     let host = Port { mode: PublishMode::Host, ..on(2, 81) };
@@ -314,7 +314,7 @@ fn a_port_on_two_addresses_leads_to_one_port_of_the_task() {
 }
 
 #[test]
-fn a_port_left_open_gets_the_lowest_number_that_nobody_holds() {
+fn dynamic_port_gets_the_lowest_free_number() {
     let host = port(30_002, 80, PublishMode::Host);
     let udp = Port { protocol: Protocol::Udp, ..ingress(30_003, 80) };
     let store = store(vec![holding(1, vec![ingress(30_000, 80), host, udp])]);
@@ -332,7 +332,8 @@ fn an_update_keeps_the_numbers_that_were_picked() {
         (vec![ingress(0, 80), ingress(0, 80), ingress(0, 443)], vec![30_005, 30_007, 30_009]),
         (vec![ingress(0, 443), ingress(0, 80)], vec![30_009, 30_005]),
         (vec![ingress(0, 81), ingress(0, 443)], vec![30_000, 30_009]),
-        // Another protocol is another port; what was no number of the range is not kept.
+        // A different protocol is a different port. Numbers outside the dynamic range are not
+        // preserved.
         (vec![Port { protocol: Protocol::Udp, ..ingress(0, 80) }], vec![30_000]),
         (vec![ingress(30_005, 81), ingress(0, 80)], vec![30_005, 30_007]),
     ] {
@@ -345,7 +346,7 @@ fn an_update_keeps_the_numbers_that_were_picked() {
 }
 
 #[test]
-fn when_all_numbers_are_taken_it_says_so() {
+fn exhausted_port_range_is_an_error() {
     let all = || DYNAMIC_PORTS.map(|number| ingress(number, 80));
     let full = store(vec![holding(1, all().collect())]);
     let error = leased(&full, &[ingress(0, 80)], &[]).unwrap_err();

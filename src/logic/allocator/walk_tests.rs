@@ -1,5 +1,5 @@
-//! Addresses over whole lives of services: none is leaked, none has two holders, and none is given
-//! on before its worker has let go of it.
+//! Property tests over service lifecycles: no address is leaked, held twice, or reused before its
+//! worker has released it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,10 +23,10 @@ use crate::model::task::{Address, Task, TaskState};
 
 const NETWORKS: u128 = 4;
 
-/// What happens next.
+/// A random step of the test.
 #[derive(Clone, Debug)]
 enum Event {
-    /// A service is made or changed.
+    /// A service is created or updated.
     Service {
         id: u128,
         replicas: u64,
@@ -38,11 +38,11 @@ enum Event {
     Remove(u128),
     /// Tasks of a service run.
     Run(u128),
-    /// Those that are to stop have ended.
+    /// The tasks that should stop have exited.
     Stop(u128),
-    /// One task ends by itself.
+    /// One task fails.
     Fail(u128),
-    /// The worker lets go of what it holds for a task that has ended.
+    /// The worker releases the addresses of exited tasks.
     Clean(u128),
     Wait(u64),
 }
@@ -70,7 +70,7 @@ struct Lab {
     rng: Rng,
     memories: BTreeMap<u128, Memory>,
     seconds: u64,
-    /// What workers hold: they were told of it and have not let go of it.
+    /// Addresses that were assigned to workers and not yet released.
     held: BTreeMap<(NetworkId, Ipv4Addr), TaskId>,
 }
 
@@ -78,7 +78,7 @@ impl Lab {
     fn new() -> Self {
         let networks = [(1, INGRESS), (2, GWBRIDGE), (3, "a"), (4, "b")];
         let network = |(id, name)| {
-            // The first one of a task does not run out before the others.
+            // Make the primary network large enough not to run out first.
             fixture::network(id, name, if id == 2 { 26 } else { 28 })
         };
         let networks = networks.map(network);
@@ -107,8 +107,8 @@ impl Lab {
         self.check();
     }
 
-    /// Each address has one holder, who is the one that the index knows; what a worker holds is
-    /// nobody else's.
+    /// Asserts that each address has one holder, that the index agrees, and that no address still
+    /// held by a worker is reassigned.
     fn check(&mut self) {
         let tasks = self.store.tasks();
         let tasks =
@@ -138,7 +138,7 @@ impl Lab {
         self.store.leases_from(NetworkId::new(network), Ipv4Addr::UNSPECIFIED)
     }
 
-    /// Looks at all services until nothing changes.
+    /// Reconciles all services until nothing changes.
     fn look(&mut self) {
         for _ in 0..20 {
             let mut any = false;
@@ -162,7 +162,7 @@ impl Lab {
         panic!("the services do not come to rest");
     }
 
-    /// Changes the first tasks of a service that are like this.
+    /// Changes up to `most` of a service's assigned tasks that match `is`.
     fn edit(&mut self, id: u128, most: usize, is: fn(&Task) -> bool, change: impl Fn(&mut Task)) {
         let tasks = self.store.tasks_of_service(ServiceId::new(id));
         let found = tasks.filter(|task| task.status.state >= TaskState::Assigned && is(task));
@@ -251,7 +251,7 @@ proptest! {
     }
 
     #[test]
-    fn what_waits_for_an_address_gets_it_when_one_is_free(replicas in 10..30u64) {
+    fn waiting_task_gets_a_released_address(replicas in 10..30u64) {
         let mut lab = Lab::new();
         let networks = vec![3];
         let service = |id, replicas| Event::Service {

@@ -1,4 +1,4 @@
-//! How a cluster begins, and how it goes on when its majority is lost for good.
+//! Bootstraps a cluster, and forces a new one after quorum is permanently lost.
 
 use super::command::Asked;
 use super::io::{CommandError, Input, Output};
@@ -13,16 +13,16 @@ use crate::model::node::{Node, NodeDescription, NodeSpec, Role};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::service::Labels;
 
-/// Ended tasks that are kept for each slot, unless the cluster says otherwise.
+/// Default number of terminal tasks retained per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
 
 impl Manager {
-    /// What the user wants of the cluster that [`bootstrap`](Self::bootstrap) makes after this.
+    /// Sets the options for the cluster that [`bootstrap`](Self::bootstrap) creates.
     pub fn set_founding(&mut self, founding: Founding) {
         self.founding = founding;
     }
 
-    /// Makes this manager the first one of a new cluster; without effect when there is one.
+    /// Bootstraps a new cluster with this manager. Does nothing if already bootstrapped.
     pub fn bootstrap(&mut self, now: Now, description: NodeDescription, out: &mut Vec<Output>) {
         if self.is_bootstrapped() {
             return;
@@ -35,7 +35,7 @@ impl Manager {
         self.step(now, Input::Tick, out);
     }
 
-    /// A full disk has refused the first entry of all: it is tried once more.
+    /// Retries the bootstrap after a full disk rejected the first entry.
     pub(super) fn bootstrap_again(&mut self, now: Now, out: &mut Vec<Output>) {
         if self.begins_at().is_none_or(|at| now.mono < at) {
             return;
@@ -45,21 +45,21 @@ impl Manager {
         self.obey(now, wants, out);
     }
 
-    /// When to do that.
+    /// When to retry the bootstrap, if one is pending.
     pub(super) fn begins_at(&self) -> Option<Time> {
         let waits = self.founder.is_some() && self.raft.members().is_empty();
         waits.then(|| self.blocked.map_or(Time(0), |blocked| blocked.until))
     }
 
-    /// The cluster's first objects: itself, this node, its networks and their addresses.
+    /// Writes the initial objects: the cluster, this node and the two default networks.
     pub(super) fn found(&mut self, now: Now) {
         if self.lead.planned.cluster().is_some() {
             return;
         }
-        // Kept until it is committed: a full disk may refuse it.
+        // Retained until commit, because a full disk may reject the write.
         let Some(description) = self.founder.clone() else { return };
         let prefix = self.founding.subnet_prefix.unwrap_or(subnets::PREFIX);
-        // Whoever asked for pools has been told if they have no room beside the node's routes.
+        // The user was already notified if the requested pools conflict with the node's routes.
         let first = subnets::first(&self.founding.pools, prefix, &description.routes)
             .or_else(|| subnets::first(&self.founding.pools, prefix, &[]))
             .or_else(|| subnets::first(&[], subnets::PREFIX, &[]));
@@ -100,7 +100,7 @@ impl Manager {
         self.write_own(now, objects.into_iter().map(Change::Put).collect());
     }
 
-    /// The user wants something else of the cluster.
+    /// Updates the cluster spec.
     pub(super) fn update_cluster(
         &mut self,
         now: Now,
@@ -130,16 +130,17 @@ impl Manager {
         Network { ingress, ..Network::new(id, name.to_owned(), subnet) }
     }
 
-    /// Gives up a lost majority: this manager goes on alone with all that it holds, in a new epoch.
-    /// The other managers are told that they are out as soon as they say anything, and are nodes
-    /// that may join again; workers take what a manager of the new epoch says.
+    /// Recovers from lost quorum: this manager continues alone with its whole log, in a new epoch.
+    /// Other managers are notified of their removal when they make contact, and may rejoin. Workers
+    /// follow a manager of the new epoch.
     pub fn force_new_cluster(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.is_bootstrapped() || self.broken {
             return;
         }
         out.append(&mut self.pending);
         if self.leads != Leads::No {
-            // What is in flight is not refused: it will be committed by the new epoch.
+            // Entries in flight must not be reported as rejected, because the new epoch will commit
+            // them.
             self.follows(self.raft.term(), None, out);
         }
         let mut wants = Vec::new();
@@ -149,7 +150,7 @@ impl Manager {
         self.step(now, Input::Tick, out);
     }
 
-    /// The new epoch becomes the cluster's, and nobody else is its manager.
+    /// Records the new epoch in the store and demotes all other managers.
     pub(super) fn begin_epoch(&mut self, now: Now) {
         let planned = &self.lead.planned;
         let Some(cluster) = planned.cluster().filter(|it| it.epoch < self.raft.epoch()) else {
@@ -168,7 +169,7 @@ impl Manager {
             node.manager = None;
             changes.push(Change::Put(Object::Node(Box::new(node))));
         }
-        // What is refused is found again: the epoch is still the lower one then.
+        // A rejected write is retried, because the stored epoch then remains lower.
         self.write_own(now, changes);
     }
 }

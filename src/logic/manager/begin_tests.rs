@@ -1,4 +1,4 @@
-//! What becomes of a cluster whose majority is lost for good, and of the epoch that it then has.
+//! Tests of bootstrap, forced recovery from lost quorum, epochs and leadership transfer.
 
 use crate::base::id::{ClusterId, Id, NodeId, RequestId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
@@ -29,20 +29,20 @@ pub(super) fn config() -> Config {
     }
 }
 
-/// A manager and its disk; what is sent is kept.
+/// A manager with a fake disk. Records its outputs.
 pub(super) struct Lab {
     pub(super) manager: Manager,
     pub(super) now: Time,
     pub(super) log: Vec<Entry>,
     pub(super) hard_state: HardState,
     sent: Vec<(NodeId, Message)>,
-    /// Workers that were told what to run.
+    /// Workers that received assignments.
     assigned: Vec<NodeId>,
     /// Tasks that were sent to workers.
     pub(super) dispatched: Vec<TaskId>,
-    /// What was made, where something was.
+    /// Replies, with the id of the created object if any.
     pub(super) replies: Vec<(RequestId, Result<Option<Id>, CommandError>)>,
-    /// The disk takes nothing.
+    /// The disk rejects all writes.
     full: bool,
 }
 
@@ -63,7 +63,7 @@ impl Lab {
         }
     }
 
-    /// A cluster of one with two more managers; 8 has its vote, 9 is about to get one.
+    /// A cluster led by manager 7, with 8 and 9 as further voters.
     pub(super) fn new() -> Self {
         let manager = Manager::new(config(), Recovered::default(), now(Time(0))).unwrap();
         let mut lab = Self::of(manager);
@@ -120,7 +120,7 @@ impl Lab {
         }
     }
 
-    /// A manager has all that the leader has.
+    /// Simulates a follower acknowledging the leader's whole log.
     pub(super) fn follow(&mut self, id: u128) {
         let last = self.log.last().map_or(0, |entry| entry.index);
         let (epoch, term) = (self.manager.raft.epoch(), self.manager.raft.term());
@@ -159,7 +159,7 @@ const fn now(mono: Time) -> Now {
     Now { mono, wall: Wall(1) }
 }
 
-/// The log of three managers. Its last entry makes a service, which has no task yet.
+/// The log of a three-manager cluster. Its last entry creates a service, which has no task yet.
 pub(super) fn log_of_three() -> (Vec<Entry>, HardState) {
     let mut lab = Lab::new();
     let last = lab.log.len();
@@ -181,7 +181,7 @@ fn add(id: u128) -> Command {
 }
 
 #[test]
-fn one_that_is_left_of_three_goes_on_alone_in_a_new_epoch() {
+fn force_new_cluster_continues_alone_in_a_new_epoch() {
     let mut lab = Lab::new();
     lab.now = Time(0) + Span::from_secs(60);
     lab.step(Input::Tick);
@@ -196,7 +196,7 @@ fn one_that_is_left_of_three_goes_on_alone_in_a_new_epoch() {
     );
     let other = lab.manager.store().node(NodeId::new(8)).unwrap();
     assert_eq!(other.manager, None, "nobody dials a manager that is none");
-    // It writes, and it is the same after a restart.
+    // It accepts writes, and the new epoch survives a restart.
     lab.step(Input::Command { request: RequestId::new(20), command: add(10) });
     assert!(lab.manager.store().node(NodeId::new(10)).is_some());
     lab.restart(lab.hard_state);
@@ -205,7 +205,7 @@ fn one_that_is_left_of_three_goes_on_alone_in_a_new_epoch() {
 }
 
 #[test]
-fn what_a_lost_majority_was_to_write_is_not_called_refused_when_one_goes_on_alone() {
+fn force_new_cluster_commits_in_flight_requests() {
     let mut lab = Lab::new();
     let spec = fixture::spec("web", "image", 1).validate().unwrap();
     let command = Command::CreateService { spec: Box::new(spec) };
@@ -221,7 +221,7 @@ fn what_a_lost_majority_was_to_write_is_not_called_refused_when_one_goes_on_alon
 }
 
 #[test]
-fn one_that_dies_before_the_new_epoch_is_written_goes_on_in_it() {
+fn new_epoch_survives_a_crash_before_it_is_stored() {
     let mut lab = Lab::new();
     lab.force();
     let is_members = |entry: &Entry| matches!(entry.payload, Payload::Members(_));
@@ -237,7 +237,7 @@ fn one_that_dies_before_the_new_epoch_is_written_goes_on_in_it() {
 }
 
 #[test]
-fn what_a_lost_manager_says_in_the_old_epoch_changes_nothing() {
+fn messages_from_the_old_epoch_are_ignored() {
     let mut lab = Lab::new();
     lab.force();
     let (term, index) = (lab.manager.raft.term(), lab.manager.store().index());
@@ -252,9 +252,10 @@ fn what_a_lost_manager_says_in_the_old_epoch_changes_nothing() {
 }
 
 #[test]
-fn an_epoch_that_is_in_the_log_and_not_known_to_be_committed_is_not_used_again() {
+fn uncommitted_epoch_in_the_log_is_not_reused() {
     let mut lab = Lab::new();
-    // A leader of a new epoch wrote it here; the power went before the others told they have it.
+    // A leader of a new epoch wrote this entry, and the node lost power before it learned of the
+    // commit.
     let last = lab.log.last().unwrap().clone();
     let mut cluster = lab.manager.store().cluster().unwrap().as_ref().clone();
     cluster.epoch = 5;
@@ -275,7 +276,7 @@ fn an_epoch_that_is_in_the_log_and_not_known_to_be_committed_is_not_used_again()
 }
 
 #[test]
-fn a_worker_is_told_no_term_that_a_full_disk_makes_the_only_manager_forget() {
+fn workers_never_see_an_unpersisted_term() {
     let mut manager = Manager::new(config(), Recovered::default(), now(Time(0))).unwrap();
     let mut out = Vec::new();
     manager.bootstrap(now(Time(0)), NodeDescription::default(), &mut out);
@@ -288,7 +289,7 @@ fn a_worker_is_told_no_term_that_a_full_disk_makes_the_only_manager_forget() {
         let command = Command::AddNode { id, description, role, address, manager: None };
         let request = RequestId::new(round);
         manager.step(now(Time(0)), Input::Command { request, command }, &mut out);
-        // The first write is taken, those after it are not.
+        // Only the first round's writes succeed.
         while let Some(at) = out.iter().position(|it| matches!(it, Output::Persist { .. })) {
             let Output::Persist { ticket, .. } = out.remove(at) else { unreachable!() };
             let reason = "no space left on device".to_owned();
@@ -317,7 +318,7 @@ fn a_worker_is_told_no_term_that_a_full_disk_makes_the_only_manager_forget() {
 }
 
 #[test]
-fn a_cluster_whose_first_entry_a_full_disk_refuses_begins_when_there_is_room() {
+fn bootstrap_is_retried_after_a_full_disk() {
     let mut lab = Lab::of(Manager::new(config(), Recovered::default(), now(Time(0))).unwrap());
     lab.full = true;
     let mut out = Vec::new();
@@ -338,7 +339,7 @@ fn a_cluster_whose_first_entry_a_full_disk_refuses_begins_when_there_is_room() {
 }
 
 #[test]
-fn an_epoch_that_a_full_disk_refuses_is_nobodys() {
+fn forced_epoch_is_dropped_if_the_disk_is_full() {
     let mut lab = Lab::new();
     lab.now = Time(0) + Span::from_secs(60);
     lab.step(Input::Tick);
@@ -346,7 +347,7 @@ fn an_epoch_that_a_full_disk_refuses_is_nobodys() {
     lab.force();
     assert_eq!((lab.manager.is_leader(), lab.manager.raft.epoch()), (false, 1));
     assert_eq!(lab.voters(), [7, 8, 9], "the others are still there");
-    // They come back and go on: what is written now is not the beginning of another epoch.
+    // The other managers return. Their entries must not be mistaken for the start of a new epoch.
     lab.full = false;
     let (last, term) = (lab.log.last().unwrap().clone(), lab.manager.raft.term() + 5);
     let entry = |by| Entry { index: last.index + by, term, payload: Payload::Nothing };
@@ -360,7 +361,7 @@ fn an_epoch_that_a_full_disk_refuses_is_nobodys() {
 }
 
 #[test]
-fn nothing_is_forced_where_there_is_no_cluster() {
+fn force_new_cluster_does_nothing_before_bootstrap() {
     let mut manager = Manager::new(config(), Recovered::default(), now(Time(0))).unwrap();
     let mut out = Vec::new();
     manager.force_new_cluster(now(Time(0)), &mut out);
@@ -369,7 +370,7 @@ fn nothing_is_forced_where_there_is_no_cluster() {
 }
 
 #[test]
-fn what_a_worker_tells_while_leadership_is_handed_over_is_logged_when_that_came_to_nothing() {
+fn report_during_a_failed_leadership_transfer_is_logged() {
     let mut lab = Lab::new();
     let spec = fixture::spec("web", "image", 1).validate().unwrap();
     let command = Command::CreateService { spec: Box::new(spec) };
@@ -379,7 +380,7 @@ fn what_a_worker_tells_while_leadership_is_handed_over_is_logged_when_that_came_
     (0..4).for_each(|_| lab.follow(8));
     let task = lab.manager.store().tasks().next().unwrap().as_ref().clone();
     assert_eq!(task.node, Some(node));
-    // The other manager takes too long: the hand-over is given up.
+    // The target does not respond, so the transfer times out.
     let command = Command::Transfer { to: Some(NodeId::new(9)) };
     lab.step(Input::Command { request: RequestId::new(31), command });
     let status = status(TaskState::Running, Wall(2), "started");
@@ -395,12 +396,12 @@ fn what_a_worker_tells_while_leadership_is_handed_over_is_logged_when_that_came_
 }
 
 #[test]
-fn a_leader_that_stops_hands_over_to_who_has_its_whole_log_and_takes_nothing_more() {
+fn stopping_leader_transfers_to_a_caught_up_follower_and_rejects_writes() {
     let mut lab = Lab::new();
     let spec = fixture::spec("web", "image", 1).validate().unwrap();
     let command = Command::CreateService { spec: Box::new(spec) };
     lab.step(Input::Command { request: RequestId::new(30), command: command.clone() });
-    // The third one has not heard of it.
+    // Manager 9 has not received the entry.
     (0..4).for_each(|_| lab.follow(8));
     lab.sent.clear();
     lab.step(Input::Stopping);
@@ -413,7 +414,7 @@ fn a_leader_that_stops_hands_over_to_who_has_its_whole_log_and_takes_nothing_mor
 }
 
 #[test]
-fn who_joins_is_told_what_to_run_when_all_that_was_planned_before_is_committed() {
+fn joining_worker_waits_for_planned_entries_to_commit() {
     let mut lab = Lab::new();
     (0..4).for_each(|_| lab.follow(8));
     let spec = fixture::spec("web", "image", 1).validate().unwrap();
@@ -430,7 +431,7 @@ fn who_joins_is_told_what_to_run_when_all_that_was_planned_before_is_committed()
 }
 
 #[test]
-fn a_cluster_begins_as_its_founder_wants() {
+fn bootstrap_applies_the_requested_options() {
     let mut lab = Lab::of(Manager::new(config(), Recovered::default(), now(Time(0))).unwrap());
     let pools = vec!["10.20.0.0/16".parse().unwrap()];
     let founding = Founding {

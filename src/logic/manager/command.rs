@@ -1,4 +1,5 @@
-//! What somebody asks for: checked on the planned store, then written.
+//! Handles client commands: validates each against the planned store (committed plus in-flight
+//! entries), then proposes it.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::model::route::LISTENERS_MAX;
 use crate::model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
 use crate::model::spec_check::ValidSpec;
 
-/// A command is answered, or its entry is on its way.
+/// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
 pub(super) type Asked = Result<Option<Reply>, CommandError>;
 
 impl Manager {
@@ -112,7 +113,8 @@ impl Manager {
         }
     }
 
-    /// Answered once this manager has heard from a majority that it knows the newest state.
+    /// Starts a linearizable read, which completes once a quorum confirms that this manager is up
+    /// to date.
     fn read(&mut self, now: Now, request: RequestId, out: &mut Vec<Output>) {
         let mut wants = Vec::new();
         self.raft.read(now.mono, request, &mut wants);
@@ -198,7 +200,7 @@ impl Manager {
         if another_run || spec.concerns_tasks(&service.spec) || ports != service.ports {
             service.spec_version = self.raft.last_index() + 1;
         }
-        // Who asks for the same once more may still go back to what was there before.
+        // An update with an identical spec must not overwrite the rollback target.
         if spec != service.spec || service.previous_spec.is_none() {
             service.previous_spec = Some(Box::new(std::mem::replace(&mut service.spec, spec)));
         }
@@ -247,7 +249,7 @@ impl Manager {
         Ok(None)
     }
 
-    /// What can only be checked with the rest of the cluster.
+    /// Validates a spec against the rest of the cluster.
     fn check_spec(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
         check_expressions(spec)?;
         self.check_files(&spec.task.container)?;
@@ -256,7 +258,7 @@ impl Manager {
         let had = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));
         let others = planned.services().filter(|other| other.id != id);
         let all = others.fold(0u64, |all, other| {
-            // What a job has done takes no room.
+            // A job's completed tasks do not count.
             let live =
                 || planned.tasks_of_service(other.id).filter(|task| task.is_active()).count();
             let now = if other.spec.mode.is_job() { u64::try_from(live()).ok() } else { None };
@@ -275,8 +277,8 @@ impl Manager {
         self.check_ports(spec, id)
     }
 
-    /// Whether the state has room for the tasks that the service will have, and their history. Each holds
-    /// its specification, and the managers' own writes are refused nowhere.
+    /// Checks that the service's tasks and their history fit in the state. Each task holds a copy
+    /// of the spec, and the managers' internal writes are never rejected for size.
     fn check_room(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
         let planned = &self.lead.planned;
         let nodes = u64::try_from(planned.nodes().count()).unwrap_or(u64::MAX);
@@ -306,8 +308,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Whether one node can listen on what all services publish together. What was accepted once
-    /// may be changed as long as it does not grow.
+    /// Checks that one node can listen on all published ports. An existing service may still be
+    /// updated if it adds no ports.
     fn check_ports(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
         let wanted = spec.endpoint.ports.len();
         let had =
@@ -360,7 +362,7 @@ impl Manager {
     }
 }
 
-/// Tasks of a service that run at once.
+/// The number of a service's tasks that run concurrently, or 0 for global modes.
 fn replicas(mode: &Mode) -> u64 {
     match *mode {
         Mode::Replicated { replicas } => replicas,

@@ -1,11 +1,11 @@
-//! What each worker is told: everything when it joins, then what changed.
+//! The dispatcher: sends each worker its full assignments when it joins, then incremental changes.
 //!
-//! Only what is committed is told, and only tasks that are placed: one of a global service names its
-//! node before that. Of a task only `desired` changes in its life, so that is what is
-//! remembered of what a worker knows.
+//! Only committed state and assigned tasks are sent. A global service's task names its node before
+//! it is assigned. Only `desired` changes after assignment, so a session tracks just that for each
+//! task.
 //!
-//! Who joins waits until all that was planned before is committed: it may have been away for so long that a
-//! task of its own was given up, and another one starts by that very entry.
+//! A joining worker waits until all previously planned entries are committed. It may have been away
+//! so long that one of those entries abandons its task and starts a replacement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::delivery::{Delivery, Key, LEVEL};
 use crate::model::task::TaskState;
 
-/// What a worker knows.
+/// What has been sent to one worker.
 #[derive(Debug, Default)]
 struct Session {
-    /// Joined and not yet told.
+    /// The worker needs the full assignments.
     fresh: bool,
-    /// Nothing is told before this entry is committed.
+    /// Nothing is sent until this entry is committed.
     after: u64,
     /// The highest feature level that the worker supports.
     level: u32,
@@ -35,31 +35,32 @@ struct Session {
     recheck: bool,
 }
 
-/// What all workers know.
+/// The sessions of all workers.
 #[derive(Debug, Default)]
 pub(super) struct Dispatch {
     sessions: BTreeMap<NodeId, Session>,
-    /// Somebody is to be told something: without that, a step costs the same whatever the number of
-    /// workers.
+    /// Some session has a pending update. When false, a step's cost does not depend on the number
+    /// of workers.
     has_news: bool,
-    /// The epoch that somebody was told last.
+    /// The epoch of the last assignments sent.
     epoch: u64,
 }
 
 impl Dispatch {
-    /// A worker began a session: it is told everything, once this entry is committed.
+    /// Starts a worker's session. It gets the full assignments once entry `after` is committed.
     pub(super) fn join(&mut self, node: NodeId, after: u64, level: u32) {
         self.sessions.insert(node, Session { fresh: true, after, level, ..Session::default() });
         self.has_news = true;
     }
 
-    /// Every worker is told everything again; what was planned before is void.
+    /// Resends the full assignments to every worker, without waiting for previously planned
+    /// entries.
     pub(super) fn begin_again(&mut self) {
         self.sessions.values_mut().for_each(|it| (it.fresh, it.after) = (true, 0));
         self.has_news = true;
     }
 
-    /// The worker has a task that is nobody's: it is told to remove it.
+    /// Instructs a worker to remove a task that is not assigned to it.
     pub(super) fn refuse(&mut self, node: NodeId, task: TaskId) {
         if let Some(session) = self.sessions.get_mut(&node) {
             session.changed.insert(task);
@@ -80,7 +81,7 @@ impl Dispatch {
         self.sessions.remove(&node);
     }
 
-    /// A write is committed.
+    /// Records a committed change.
     pub(super) fn note(&mut self, effect: &Effect) {
         match effect.task() {
             Some((id, Some(task))) => {
@@ -115,13 +116,13 @@ impl Dispatch {
         if let Effect::Cluster(cluster) = effect
             && (1..cluster.epoch).contains(&self.epoch)
         {
-            // Whoever was told something of the epoch before may not have followed that any more.
+            // Workers may have ignored assignments from the previous epoch.
             self.begin_again();
         }
     }
 
-    /// Tells each worker what it does not know yet. A worker that was started anew may know less of a
-    /// task than it has told before: with all that there is goes what was told last.
+    /// Sends each worker its pending changes. Full assignments include the latest reported
+    /// statuses, because a restarted worker may have forgotten them.
     pub(super) fn flush(
         &mut self,
         store: &Store,
@@ -157,7 +158,7 @@ impl Dispatch {
                 tasks.extend(placed.map(|task| reports.newest(task)));
             } else {
                 for id in changed {
-                    // A worker may name any task: what another node's says is no business of it.
+                    // A worker can name any task id. Do not disclose another node's task.
                     match store.task(id).filter(|task| task.node == Some(*node)) {
                         Some(task) => tasks.push(Arc::clone(task)),
                         None => removed.push(id),

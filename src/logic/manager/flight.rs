@@ -8,28 +8,28 @@ use crate::base::id::RequestId;
 use crate::logic::store::Applied;
 use crate::model::entry::Entry;
 
-/// Most entries in flight; at the limit commands are told to come again.
+/// Maximum number of entries in flight. At the limit, clients are asked to retry.
 pub(super) const IN_FLIGHT_MAX: usize = 1_024;
 
-/// Bytes in flight above which nothing new is begun: a quarter of what consensus takes.
+/// Bytes in flight at which no new work starts: a quarter of the Raft layer's limit.
 pub(super) const IN_FLIGHT_BYTES_FULL: u64 = 4 << 20;
 
 /// An entry in flight.
 #[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) index: u64,
-    /// `None`: not the store's, such as a change of the members.
+    /// `None` for entries that do not affect the store, such as membership changes.
     pub(super) own: Option<Own>,
     bytes: u64,
 }
 
-/// What is known of an entry of the store.
+/// A proposed store entry.
 #[derive(Debug)]
 pub(super) struct Own {
     pub(super) entry: Entry,
     /// What it did to the planned store.
     pub(super) applied: Applied,
-    /// Who waits for it.
+    /// The requests waiting for its commit.
     pub(super) waiting: Vec<RequestId>,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Own {
 pub(super) struct Flight {
     queue: VecDeque<InFlight>,
     bytes: u64,
-    /// Something was added since it was last asked.
+    /// An entry was added in this step.
     new: bool,
 }
 
@@ -52,12 +52,12 @@ impl Flight {
         self.new
     }
 
-    /// The step is over.
+    /// Marks the end of a step.
     pub(super) const fn note_sent(&mut self) {
         self.new = false;
     }
 
-    /// Takes an entry in.
+    /// Appends an entry.
     pub(super) fn push(&mut self, index: u64, bytes: usize, own: Option<Own>) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         debug_assert!(self.queue.back().is_none_or(|last| last.index + 1 == index));
@@ -66,7 +66,7 @@ impl Flight {
         self.new = true;
     }
 
-    /// A retried request whose entry is still in flight waits for it, too.
+    /// Attaches a retried request to its in-flight entry. Returns false if there is none.
     pub(super) fn wait_too(&mut self, request: RequestId) -> bool {
         let mut own = self.queue.iter_mut().filter_map(|it| it.own.as_mut());
         own.find(|own| own.entry.request == request).is_some_and(|own| {
@@ -89,7 +89,7 @@ impl Flight {
         self.queue.get(at)?.own.as_ref()
     }
 
-    /// Everybody who waits, and nothing is in flight any more.
+    /// Drops all entries and returns the waiting requests.
     pub(super) fn give_up(&mut self) -> Vec<RequestId> {
         let all = std::mem::take(self).queue.into_iter().filter_map(|entry| entry.own);
         all.flat_map(|own| own.waiting).collect()

@@ -1,4 +1,4 @@
-//! Three managers whose disks are all full: one of them still leads, and takes what makes room.
+//! Tests that three managers with full disks still elect a leader and accept removals.
 
 use std::collections::VecDeque;
 
@@ -11,19 +11,19 @@ use crate::logic::fixture;
 use crate::logic::raft::io::{Entry, Recovered};
 use crate::model::wire::HardState;
 
-/// The managers, and what they are about to be told.
+/// The managers and their queued inputs.
 struct Site {
     managers: Vec<Manager>,
     now: Time,
     under_way: VecDeque<(usize, Input)>,
-    /// Whose disk has refused, and they do not know yet.
+    /// Managers whose disk rejected a write that has not been reported to them yet.
     refused: [bool; 3],
     answers: Vec<Result<Reply, CommandError>>,
     requests: u128,
 }
 
 impl Site {
-    /// They start on full disks, each with its log.
+    /// Starts managers on full disks, each with the given log.
     fn new(logs: &[(u128, &[Entry])], hard: HardState) -> Self {
         let start = |(id, log): &(u128, &[Entry])| {
             let config = Config {
@@ -89,7 +89,7 @@ impl Site {
         self.now = end;
     }
 
-    /// Asks whoever leads; the answer.
+    /// Sends a command to the leader and returns the reply.
     fn ask(&mut self, command: Command) -> Result<Reply, CommandError> {
         let leads = |site: &Self| site.managers.iter().position(Manager::is_leader);
         while leads(self).is_none() {
@@ -106,11 +106,11 @@ impl Site {
 }
 
 #[test]
-fn where_all_disks_are_full_somebody_leads_and_what_makes_room_is_taken() {
+fn full_disks_still_elect_a_leader_and_accept_removals() {
     let (log, hard) = log_of_three();
     let mut site = Site::new(&[(7, &log), (8, &log), (9, &log)], hard);
     site.go_on(60);
-    // Each leader tries in vain to make a task for the service, and is none any more.
+    // Each leader fails to write a task for the service and steps down.
     let elections = site.managers[0].raft.term() - hard.term;
     assert!(elections < 20, "{elections} elections in a minute");
     let spec = fixture::spec("more", "image", 1).validate().unwrap();
@@ -123,7 +123,7 @@ fn where_all_disks_are_full_somebody_leads_and_what_makes_room_is_taken() {
 }
 
 #[test]
-fn a_full_disk_takes_what_comes_before_a_new_leaders_first_entry() {
+fn full_follower_accepts_entries_preceding_a_new_leaders_first() {
     let (log, hard) = log_of_three();
     let last = log.len();
     let mut site = Site::new(&[(7, &log), (8, &log[..last - 1])], hard);

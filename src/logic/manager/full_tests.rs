@@ -1,4 +1,4 @@
-//! What a leader alone does while its disk is full, and with what it must not take.
+//! Tests of a single manager with a full disk, and of the limits on its input.
 
 use std::sync::Arc;
 
@@ -21,14 +21,14 @@ use crate::model::task::{Task, TaskState, TaskStatus};
 
 const AWAY: NodeId = NodeId::new(8);
 
-/// What the disk does.
+/// The fake disk's state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Disk {
-    /// Takes all.
+    /// Accepts all writes.
     Free,
-    /// Takes what makes room.
+    /// Accepts only urgent writes.
     Full,
-    /// Takes nothing.
+    /// Rejects all writes.
     Spent,
 }
 
@@ -37,9 +37,9 @@ struct Lab {
     now: Time,
     disk: Disk,
     writes: u32,
-    /// Who was told everything.
+    /// Nodes that received full assignments.
     told_all: Vec<NodeId>,
-    /// The tasks that somebody was told last, and those that are to be removed there.
+    /// The updated and removed tasks of the last assignments.
     told: (Vec<TaskId>, Vec<TaskId>),
     /// The tasks that were removed from some node's routes.
     unrouted: Vec<TaskId>,
@@ -156,8 +156,8 @@ impl Lab {
         tasks.filter(of).count()
     }
 
-    /// The worker's node goes down, its tasks are replaced, the disk is full, and it is back, with
-    /// a task that it made itself.
+    /// Takes the worker down until its tasks are replaced, fills the disk, and reconnects the
+    /// worker with a task that it created itself.
     fn back_on_a_full_disk(&mut self, disk: Disk) {
         let base = self.newest("db");
         self.now = self.now + Span::from_secs(60);
@@ -177,7 +177,7 @@ impl Lab {
     }
 }
 
-/// The worker has made a successor of this one, and it runs.
+/// A report that the worker created a running successor of `base`.
 fn successor(base: &Task) -> Report {
     let mut task = base.clone();
     task.id = base.id.successor(1);
@@ -234,7 +234,7 @@ fn routing_stops_before_the_failover_delay_is_over() {
     lab.step(Input::WorkerLeft { node: AWAY });
     lab.step(Input::Health { node: AWAY, state: NodeState::Down });
     assert_eq!((lab.unrouted.clone(), lab.wanted("api")), (vec![task], 1));
-    // Three periods, less the silence that preceded the state change.
+    // Three heartbeat periods, minus the timeout that preceded the state change.
     lab.now = lab.now + Span::from_millis(28_800);
     assert_eq!(lab.manager.eviction_time(AWAY), Some(lab.now));
     lab.step(Input::Tick);
@@ -242,14 +242,14 @@ fn routing_stops_before_the_failover_delay_is_over() {
 }
 
 #[test]
-fn of_two_tasks_in_a_slot_one_is_told_to_end_on_a_full_disk_too() {
+fn duplicate_task_is_stopped_on_a_full_disk() {
     let mut lab = Lab::new();
     lab.back_on_a_full_disk(Disk::Full);
     assert_eq!(lab.wanted("web"), 1, "the reserve is there for that");
 }
 
 #[test]
-fn what_a_full_disk_refuses_is_not_tried_again_with_each_word_of_a_worker() {
+fn rejected_write_is_not_retried_on_every_report() {
     for disk in [Disk::Full, Disk::Spent] {
         let mut lab = Lab::new();
         lab.back_on_a_full_disk(disk);
@@ -262,19 +262,19 @@ fn what_a_full_disk_refuses_is_not_tried_again_with_each_word_of_a_worker() {
 }
 
 #[test]
-fn what_workers_tell_once_they_tell_again_after_a_refusal() {
+fn rejected_write_resyncs_all_workers() {
     let mut lab = Lab::new();
     let base = lab.newest("db");
     lab.told_all.clear();
     lab.disk = Disk::Spent;
-    // The chain is in an entry that the disk refuses.
+    // The disk rejects the entry that adopts the successor.
     lab.step(Input::Report { node: AWAY, report: successor(&base) });
     assert!(lab.manager.store().task(base.id.successor(1)).is_none());
     assert_eq!(lab.told_all, [NodeId::new(begin_tests::ME), AWAY], "so everybody begins anew");
 }
 
 #[test]
-fn what_a_node_says_of_itself_is_logged_when_the_disk_has_room() {
+fn node_description_is_logged_once_the_disk_has_space() {
     let mut lab = Lab::new();
     lab.disk = Disk::Spent;
     let new = NodeDescription { hostname: "pi".to_owned(), ..NodeDescription::default() };
@@ -288,7 +288,7 @@ fn what_a_node_says_of_itself_is_logged_when_the_disk_has_room() {
 }
 
 #[test]
-fn what_a_lost_node_held_is_given_up_in_the_end_though_the_disk_refused() {
+fn orphaning_is_retried_after_a_rejected_write() {
     let mut lab = Lab::new();
     let task = lab.newest("web").id;
     lab.step(Input::WorkerLeft { node: AWAY });
@@ -307,7 +307,7 @@ fn what_a_lost_node_held_is_given_up_in_the_end_though_the_disk_refused() {
 }
 
 #[test]
-fn who_has_joined_and_never_came_is_soon_forgotten() {
+fn node_that_joined_but_never_connected_is_removed() {
     let mut lab = Lab::new();
     let ghost = NodeId::new(9);
     let description = Box::new(NodeDescription::default());
@@ -328,7 +328,7 @@ fn who_has_joined_and_never_came_is_soon_forgotten() {
 }
 
 #[test]
-fn a_cluster_that_holds_as_much_as_a_snapshot_can_takes_only_removals() {
+fn state_at_its_size_limit_accepts_only_removals() {
     let mut lab = Lab::new();
     lab.manager.state_bytes = STATE_BYTES_MAX - lab.manager.grown_bytes;
     let create = |name| {
@@ -346,7 +346,7 @@ fn a_cluster_that_holds_as_much_as_a_snapshot_can_takes_only_removals() {
 }
 
 #[test]
-fn tasks_that_the_state_has_no_room_for_are_refused_before_they_are_made() {
+fn service_whose_tasks_exceed_the_state_limit_is_rejected() {
     let mut lab = Lab::new();
     let mut create = |request, name, replicas, bytes: usize| {
         let mut spec = fixture::spec(name, "image", replicas);
@@ -365,7 +365,7 @@ fn tasks_that_the_state_has_no_room_for_are_refused_before_they_are_made() {
 }
 
 #[test]
-fn a_removed_nodes_certificate_is_void_with_the_same_entry_also_on_a_full_disk() {
+fn node_removal_revokes_its_certificate_atomically_on_a_full_disk() {
     let mut lab = Lab::new();
     let trust = ClusterTrust {
         roots: Vec::new(),
@@ -393,7 +393,7 @@ fn a_removed_nodes_certificate_is_void_with_the_same_entry_also_on_a_full_disk()
 }
 
 #[test]
-fn a_worker_that_names_another_nodes_task_is_not_told_of_it() {
+fn worker_is_not_sent_another_nodes_task() {
     let mut lab = Lab::new();
     let web = lab.newest("web");
     let me = NodeId::new(begin_tests::ME);
@@ -405,7 +405,7 @@ fn a_worker_that_names_another_nodes_task_is_not_told_of_it() {
 }
 
 #[test]
-fn a_status_of_any_size_is_cut_and_keeps_nobody_from_the_log() {
+fn oversized_status_is_truncated_and_logged() {
     let mut lab = Lab::new();
     let tasks = [lab.newest("web").id, lab.newest("db").id];
     let told = |id| {

@@ -1,8 +1,8 @@
-//! What the manager is told and what it wants done.
+//! Inputs and outputs of the manager state machine.
 //!
-//! **Order.** Outputs are performed in order. What must wait for a disk, here or elsewhere, is held
-//! back by the machine itself: a [`Output::Reply`] to a write leaves it only after a majority has
-//! the entry on disk, a vote only after it is on this one's. The caller holds nothing back.
+//! **Ordering.** The caller performs outputs in order and delays none. The state machine itself
+//! withholds anything that must wait for a disk: it emits the [`Output::Reply`] to a write only
+//! after a quorum has persisted the entry, and a vote only after it is persisted locally.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,41 +29,36 @@ use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
 use crate::model::volume::VolumeRecord;
 
-/// What the manager is told.
+/// An event for the manager.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The manager's `deadline()` has passed.
     Tick,
-    /// Somebody asks for something; answered by exactly one [`Output::Reply`].
+    /// A client request, which gets exactly one [`Output::Reply`].
     Command {
-        /// Which answer belongs to it; for a write also what makes a retry harmless.
+        /// Matches the reply to the request, and makes retried writes idempotent.
         request: RequestId,
-        /// What is asked for.
         command: Command,
     },
-    /// Another manager tells something. The sender is known by its certificate.
+    /// A Raft message from another manager, authenticated by its certificate.
     Peer {
-        /// Who.
         from: NodeId,
-        /// What.
         message: raft::Message,
     },
-    /// The way to another manager is there (again).
+    /// Another manager became reachable.
     Reachable {
-        /// Which.
         peer: NodeId,
     },
-    /// Every write through this one is durable.
+    /// All writes up to and including this ticket are durable.
     Persisted {
-        /// Its number.
         ticket: Ticket,
     },
-    /// No write from this one on reached the disk, and none that was put out before this input
-    /// will: the disk is full or broken.
+    /// The disk is full or broken. This write and all later ones emitted before this input were
+    /// discarded.
     PersistRefused {
-        /// The first that was refused.
+        /// The first rejected write.
         ticket: Ticket,
-        /// What the disk said.
+        /// The disk's error message.
         reason: String,
     },
     /// A snapshot through this index is durable; the log below it is gone.
@@ -78,67 +73,54 @@ pub enum Input {
     },
     /// This process is to end in order: leadership goes to another manager, if there is one.
     Stopping,
-    /// A worker began a session: it wants its assignments, whole.
+    /// A worker opened a session and needs its full assignments.
     WorkerJoined {
-        /// Which.
         node: NodeId,
-        /// What it says of itself.
         description: NodeDescription,
-        /// The newest feature level that its release knows.
+        /// The highest feature level that the worker supports.
         feature_level: u32,
     },
-    /// A node says something else of itself in the middle of its session.
+    /// A node's description changed during its session.
     Described {
-        /// Which.
         node: NodeId,
-        /// What it says.
         description: NodeDescription,
     },
     /// A worker's session ended.
     WorkerLeft {
-        /// Which.
         node: NodeId,
     },
-    /// A worker answered in its session. Changes nothing but the time until which nodes that run
-    /// tasks with [`OnDisconnect::Stop`](crate::model::service::OnDisconnect) are taken to run them.
+    /// A worker responded in its session. Only extends the time for which its tasks with
+    /// [`OnDisconnect::Stop`](crate::model::service::OnDisconnect) are assumed to be running.
     Heard {
-        /// Which.
         node: NodeId,
     },
-    /// How much memory a node uses: among nodes that are alike, the one that uses least is chosen.
+    /// A node's memory usage. Among otherwise equal nodes, the scheduler picks the lowest.
     Load {
-        /// Which.
         node: NodeId,
-        /// Tenths in use: a little more or less moves nothing.
+        /// Usage in tenths, so that small changes have no effect.
         tenths: u8,
     },
-    /// What the evidence of sessions and gossip says of a node (told by who keeps them).
+    /// A node's state, as derived from sessions and gossip.
     Health {
-        /// Which.
         node: NodeId,
-        /// How it is.
         state: NodeState,
     },
     /// A node announced that it shuts down or leaves: it is down, and no failover delay applies.
     NodeShutDown {
-        /// The node.
         node: NodeId,
     },
     /// A node's next session is the first since its daemon started.
     NodeRestarted {
-        /// The node.
         node: NodeId,
     },
-    /// A worker tells what became of its tasks.
+    /// A worker reports on its tasks.
     Report {
-        /// Which.
         node: NodeId,
-        /// What it saw.
         report: Report,
     },
 }
 
-/// What a worker saw.
+/// A worker's report on its tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// New statuses, oldest first.
@@ -147,47 +129,46 @@ pub struct Report {
     pub cleaned: Vec<TaskId>,
     /// Tasks of which nothing is left on the worker: their addresses are free again.
     pub removed: Vec<TaskId>,
-    /// Tasks that ended while the worker was cut off, with the successors that it made itself.
+    /// Tasks that exited while the worker was disconnected, with the successors that it created.
     pub adopted: Vec<Adopted>,
     /// Secrets and configs that the worker lacks. The leader responds in [`Assignments::delivery`].
     #[serde(with = "Advisory::<3>")]
     pub requested: Vec<Key>,
 }
 
-/// A task that ended while its worker was cut off from the managers, and the successors that the
-/// worker made itself. Told at the start of a session and with each change, instead of the base's
-/// status, until the manager has decided:
+/// A task that exited while its worker was disconnected, and the successors that the worker created
+/// itself. The worker reports this chain instead of the base task's status, at the start of a
+/// session and on every change, until the manager decides:
 ///
-/// - assignments that name `task` adopt it. The base's addresses are the successor's from then on,
-///   so that the entry that adopts it takes them from the base.
-/// - `task` among the removed, or a base that is no longer wanted running (or not named by a
-///   complete set), ends it: it is stopped and removed, and so is everything of the chain. The
-///   base's addresses are told to be free when that is done.
+/// - Assignments that include `task` adopt it. The adopting entry moves the base's addresses to the
+///   successor.
+/// - The chain is rejected if `task` is listed as removed, or if the base is no longer desired
+///   running or is missing from a complete set. The worker then stops and removes the whole chain,
+///   and afterwards reports the base's addresses as free.
 ///
-/// Until then `task` runs on.
+/// Until then `task` keeps running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adopted {
     /// The task that the manager knows.
     pub base: TaskId,
-    /// How it ended; `None` when nothing of it is left on the worker.
+    /// The base's final status, or `None` if the worker no longer has it.
     pub status: Option<TaskStatus>,
-    /// Successors that have ended, oldest first, only the newest few; but for these two they are
-    /// as `task` is.
+    /// The most recent exited successors, oldest first. They differ from `task` only in id and
+    /// status.
     pub ended: Vec<(TaskId, TaskStatus)>,
-    /// The newest successor, its status included: most likely it runs, it may have ended, too.
+    /// The newest successor, with its status. Usually running, but it may have exited.
     pub task: Task,
 }
 
-/// What the manager wants done.
+/// An action for the caller to perform.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Make this durable: one write and one fdatasync for all in a batch of outputs.
+    /// Persist this write. Use one write and one fdatasync for a whole batch of outputs.
     Persist {
-        /// Its number, one more than that of the write before.
+        /// A sequence number, incremented for each write.
         ticket: Ticket,
-        /// What is to be written.
         write: Write,
-        /// It makes room: on a full disk the log's reserve is used for it.
+        /// The write frees space, so it may use the log's reserve on a full disk.
         urgent: bool,
     },
     /// Save a snapshot, then drop the log below it; answered by [`Input::SnapshotSaved`].
@@ -195,57 +176,48 @@ pub enum Output {
         /// State and members at its index.
         snapshot: Snapshot,
     },
-    /// Tell another manager. May be lost.
+    /// Send a Raft message to another manager. May be lost.
     Send {
-        /// Whom.
         to: NodeId,
-        /// What.
         message: raft::Message,
     },
-    /// Who leads, as far as this manager knows; told when it changes.
+    /// The known leader changed.
     Leader {
-        /// In this term.
         term: u64,
-        /// Whom; `None` while nobody is known.
+        /// `None` if no leader is known.
         leader: Option<NodeId>,
     },
-    /// This node is no manager any more: its state is to be dropped.
+    /// This node is no longer a manager and must drop its state.
     Removed,
-    /// The log holds what this release cannot read: the process must end. Told once; from here on
-    /// the machine does nothing.
+    /// The log contains data that this release cannot read, so the process must exit. Emitted once,
+    /// after which the state machine does nothing.
     Broken {
-        /// What was found where.
         reason: String,
     },
-    /// Answer to a command.
+    /// The reply to a command.
     Reply {
-        /// Which.
         request: RequestId,
-        /// The answer.
         reply: Result<Reply, CommandError>,
     },
-    /// Tell a worker what it is to run.
+    /// Send assignments to a worker.
     Assign {
-        /// Which worker.
         node: NodeId,
-        /// All of it, or what changed.
         assignments: Assignments,
     },
-    /// Tell a node of the cluster's services.
+    /// Send service discovery and routing records to a node.
     Mesh {
-        /// Which node.
         node: NodeId,
-        /// All that it is to know, or what changed.
         update: mesh::Update,
     },
 }
 
-/// What a worker is to run.
+/// The tasks that a worker should run, as a full set or a delta.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Assignments {
-    /// Grows with each set; a worker refuses one that is lower than what it has.
+    /// Increases monotonically. A worker rejects assignments with a lower fence than its current
+    /// one.
     pub fence: Fence,
-    /// True: `tasks` is all there is, anything else is to be removed.
+    /// If true, `tasks` is the full set and all other tasks must be removed.
     pub complete: bool,
     /// New or changed tasks.
     pub tasks: Vec<Arc<Task>>,
@@ -258,7 +230,7 @@ pub struct Assignments {
     pub delivery: Delivery,
 }
 
-/// Order of assignments over epochs, terms and indexes (compared in this order).
+/// A fencing token that orders assignments by epoch, then term, then index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fence {
     /// Epoch of the cluster.
@@ -269,133 +241,111 @@ pub struct Fence {
     pub index: u64,
 }
 
-/// What somebody may ask of a manager.
+/// A request to a manager.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes a service.
+    /// Creates a service.
     CreateService {
-        /// What is wanted.
         spec: Box<ValidSpec>,
     },
     /// Replaces a service's spec.
     UpdateService {
-        /// Which.
         id: ServiceId,
-        /// Version that the new spec was made from.
+        /// The version that the new spec is based on.
         version: u64,
-        /// What is wanted; `None` goes back to the previous spec.
+        /// The new spec, or `None` to roll back to the previous one.
         spec: Option<Box<ValidSpec>>,
     },
     /// Removes a service and its tasks.
     RemoveService {
-        /// Which.
         id: ServiceId,
     },
-    /// A node joined, or joined again with another address: it is there and active.
+    /// Adds a node as active, or updates a node that rejoined with another address.
     AddNode {
-        /// Which.
         id: NodeId,
-        /// What it says of itself.
         description: Box<NodeDescription>,
-        /// What its token lets it be.
+        /// The role that its join token grants.
         role: Role,
         /// Address that others reach it at, host part only.
         address: String,
-        /// `host:port` of its manager, when it has one to take part.
+        /// `host:port` of its manager, if it runs one.
         manager: Option<String>,
     },
-    /// Replaces what the user wants of a node: labels, role, availability.
+    /// Replaces a node's spec: labels, role and availability.
     UpdateNode {
-        /// Which.
         id: NodeId,
-        /// Version that the new spec was made from.
+        /// The version that the new spec is based on.
         version: u64,
-        /// What is wanted.
         spec: NodeSpec,
     },
-    /// Removes a node that is down; with `force` any that is no manager.
+    /// Removes a node that is down, or with `force` any node that is not a manager.
     RemoveNode {
-        /// Which.
         id: NodeId,
-        /// Also one that is not down.
         force: bool,
     },
-    /// Makes a secret.
+    /// Creates a secret.
     CreateSecret(Box<Payload>),
-    /// Makes a config.
+    /// Creates a config.
     CreateConfig(Box<Payload>),
     /// Replaces a secret's labels.
     LabelSecret {
-        /// Which.
         id: SecretId,
-        /// Version that the labels were made from.
+        /// The version that the update is based on.
         version: u64,
-        /// What they are to be.
         labels: Labels,
     },
     /// Replaces a config's labels.
     LabelConfig {
-        /// Which.
         id: ConfigId,
-        /// Version that the labels were made from.
+        /// The version that the update is based on.
         version: u64,
-        /// What they are to be.
         labels: Labels,
     },
-    /// Removes a secret that no service names.
+    /// Removes a secret that no service uses.
     RemoveSecret {
-        /// Which.
         id: SecretId,
     },
-    /// Removes a config that no service names.
+    /// Removes a config that no service uses.
     RemoveConfig {
-        /// Which.
         id: ConfigId,
     },
-    /// Makes or replaces what is kept under this kind and name.
+    /// Creates or replaces the resource with this kind and name.
     SetResource {
-        /// What it is, in its users' words.
+        /// A type name chosen by the resource's users.
         kind: String,
         /// Unique among those of its kind.
         name: String,
-        /// What is kept.
         payload: Vec<u8>,
     },
     /// Removes a resource.
     RemoveResource {
-        /// Which.
         id: ResourceId,
     },
-    /// Hands leadership to another manager, or to whichever is most up to date.
+    /// Transfers leadership to `to`, or else to the most up-to-date manager.
     Transfer {
-        /// Whom.
         to: Option<NodeId>,
     },
-    /// Everything, as of a moment between question and answer; cheap, the objects are shared.
+    /// A linearizable read of all objects. Cheap, because the objects are shared.
     Read,
-    /// Replaces what the user wants of the cluster.
+    /// Replaces the cluster spec.
     UpdateCluster {
-        /// Version that the new spec was made from.
+        /// The version that the new spec is based on.
         version: u64,
-        /// What is wanted.
         spec: Box<ClusterSpec>,
     },
-    /// Replaces what is kept under this kind and name, unless somebody was faster.
+    /// Replaces a resource only if it is still at `version`.
     ReplaceResource {
-        /// What it is, in its users' words.
+        /// A type name chosen by the resource's users.
         kind: String,
         /// Unique among those of its kind.
         name: String,
-        /// Version that the new one was made from.
         version: u64,
-        /// What is kept.
         payload: Vec<u8>,
     },
-    /// Makes a network.
+    /// Creates a network.
     CreateNetwork(Box<NetworkSpec>),
     /// Removes a network that no service and no running task is on.
     RemoveNetwork {
-        /// Which.
         id: NetworkId,
     },
     /// Raises the cluster to this feature level, which ends the rollback window.
@@ -404,32 +354,29 @@ pub enum Command {
     ReleaseVolume(#[serde(serialize_with = "Since::<2>::variant")] String),
 }
 
-/// A secret or config to be made.
+/// A secret or config to create.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payload {
     /// Unique among those of its kind.
     pub name: String,
-    /// Labels.
     pub labels: Labels,
-    /// What it holds.
     pub data: Vec<u8>,
-    /// That is a template.
+    /// Whether `data` is a template.
     pub templating: bool,
 }
 
 impl std::fmt::Debug for Payload {
-    /// Without the data: what is logged is read by others.
+    /// Omits the data, so that secrets are never logged.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Payload").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// The answer to a command.
+/// The result of a successful command.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// The object was made.
+    /// The object was created.
     Created {
-        /// Its id.
         id: Id,
     },
     /// The object was changed or removed.
@@ -443,25 +390,21 @@ pub enum Reply {
 pub struct View {
     /// Index of the last applied entry.
     pub index: u64,
-    /// The cluster.
     pub cluster: Option<Arc<Cluster>>,
     /// The heartbeat setting.
     pub dispatcher: Dispatcher,
     /// This manager's node.
     pub node: Option<NodeId>,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Managers whose vote counts: one that has just become a manager catches up first.
+    /// The voting managers. A new manager catches up as a learner first.
     pub voters: BTreeSet<NodeId>,
-    /// Nodes and whether each is heard of.
+    /// Nodes and their states.
     pub nodes: Vec<(Arc<Node>, NodeState)>,
-    /// Networks.
     pub networks: Vec<Arc<Network>>,
-    /// Services.
     pub services: Vec<Arc<Service>>,
-    /// Secrets; whoever shows one leaves its data out.
+    /// Callers must omit the data when displaying a secret.
     pub secrets: Vec<Arc<payload::Secret>>,
-    /// Configs.
     pub configs: Vec<Arc<payload::Config>>,
     /// Registry credentials ([`crate::model::registry_auth`]).
     pub registry_auths: Vec<Arc<Resource>>,
@@ -471,7 +414,7 @@ pub struct View {
     pub volumes: BTreeMap<String, VolumeRecord>,
 }
 
-/// Swarm's words for a cluster that cannot decide.
+/// Swarm's error text for a cluster without a leader.
 const NOT_LEADER: &str = "rpc error: code = Unknown desc = The swarm does not have a leader. It's \
     possible that too few managers are online. Make sure more than half of the managers are online.";
 
@@ -484,13 +427,13 @@ pub enum CommandError {
     /// The name or port is taken; 409.
     #[error("{0}")]
     Conflict(String),
-    /// The spec cannot be taken; 400.
+    /// The spec is invalid; 400.
     #[error("{0}")]
     Invalid(String),
-    /// What swarm cannot do either; 501.
+    /// Unsupported, as in swarm; 501.
     #[error("{0}")]
     Unimplemented(String),
-    /// The spec was made from a version that is not the newest; 500 with swarm's text.
+    /// The update is based on a stale version; 500 with swarm's text.
     #[error("rpc error: code = Unknown desc = update out of sequence")]
     OutOfSequence,
     /// The log cannot be written; nothing was changed; 507.
@@ -502,11 +445,11 @@ pub enum CommandError {
     /// This manager does not lead; nothing was changed; ask the leader, if one is known; 503.
     #[error("{NOT_LEADER}")]
     NotLeader {
-        /// Whom to ask.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// Leadership was lost while the change was under way: it may come to be or not. Asking again
-    /// with the same request id is safe; 503.
+    /// Leadership was lost with the change in flight, so the outcome is unknown. Retrying with the
+    /// same request id is safe; 503.
     #[error("the managers lost their leader while the change was under way; look, or try again")]
     Unavailable,
     /// A node cannot be changed or removed in the state that it is in; 500 or 400 as in swarm.

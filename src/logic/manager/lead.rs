@@ -1,4 +1,4 @@
-//! What consensus wants done, and how leadership begins and ends.
+//! Handles Raft's outputs: applies committed entries and snapshots, and gains and loses leadership.
 
 use std::sync::Arc;
 
@@ -12,18 +12,18 @@ use crate::logic::codec;
 use crate::logic::raft::io::{self as raft, Entry, Payload, Snapshot, Write};
 use crate::logic::store::{Applied, Feed, Store};
 
-/// What helps where the log holds what is not known here.
+/// Hint for log data that this release cannot decode.
 const NEWER: &str = "was it written by a newer skep? Install that one";
 
 impl Manager {
-    /// Consensus takes an input in.
+    /// Feeds an input to Raft and handles its outputs.
     pub(super) fn consensus(&mut self, now: Now, input: raft::Input, out: &mut Vec<Output>) {
         let mut wants = Vec::new();
         self.raft.step(now.mono, input, &mut wants);
         self.obey(now, wants, out);
     }
 
-    /// Everything that was proposed goes out as one batch.
+    /// Flushes all proposals as one batch.
     pub(super) fn flush(&mut self, now: Now, out: &mut Vec<Output>) {
         let mut wants = Vec::new();
         self.raft.flush(now.mono, &mut wants);
@@ -31,7 +31,7 @@ impl Manager {
         self.lead.flight.note_sent();
     }
 
-    /// Does what consensus wants.
+    /// Handles Raft's outputs.
     pub(super) fn obey(&mut self, now: Now, wants: Vec<raft::Output>, out: &mut Vec<Output>) {
         for want in wants {
             if self.broken {
@@ -77,9 +77,10 @@ impl Manager {
         }
     }
 
-    /// Whether a full disk has room for this write. A leader writes what makes room by itself; a
-    /// follower has to take what comes before it, too. Votes, a new leader's first entry and who takes part
-    /// always find room: without a leader nothing makes any.
+    /// Whether this write may use the log's reserve on a full disk. A leader writes space-freeing
+    /// entries separately, but a follower must also accept the entries before them. Votes, a new
+    /// leader's first entry and membership changes always qualify, because freeing space needs a
+    /// leader.
     fn is_urgent(&self, write: &Write) -> bool {
         let Write::Log { entries, .. } = write else { return false };
         let makes_room = |entry: &Entry| match &entry.payload {
@@ -127,7 +128,7 @@ impl Manager {
         }
     }
 
-    /// An entry that this manager has not proposed itself.
+    /// Applies an entry that this manager did not propose.
     fn apply(&mut self, index: u64, data: &[u8], out: &mut Vec<Output>) {
         match codec::decode_entry(data) {
             Ok(entry) => {
@@ -143,7 +144,8 @@ impl Manager {
         }
     }
 
-    /// Something is committed: whoever is to be told will be.
+    /// Passes a committed entry to the change feed and, on the leader, to dispatch, mesh and
+    /// reports.
     fn note(&mut self, index: u64, applied: &Applied) {
         self.set_epoch();
         self.feed.note(index, applied);
@@ -163,7 +165,7 @@ impl Manager {
         }
     }
 
-    /// The leader's snapshot took the place of everything.
+    /// Replaces the state with the leader's snapshot.
     fn restored(&mut self, snapshot: &Snapshot, out: &mut Vec<Output>) {
         match Store::restore(&snapshot.data) {
             Ok(store) => {
@@ -187,7 +189,8 @@ impl Manager {
         }
     }
 
-    /// Elected, or (a sole voter whose disk refused) elected anew.
+    /// Handles winning an election, including the re-election of a sole voter after a rejected
+    /// write.
     fn leads(&mut self, now: Now, term: u64, index: u64, out: &mut Vec<Output>) {
         let again = self.leads != Leads::No;
         let refused = self.lead.flight.give_up();
@@ -197,9 +200,10 @@ impl Manager {
             out.push(Output::Reply { request, reply: Err(CommandError::Storage(text)) });
         }
         if again {
-            // What workers told is still known and goes into other entries.
+            // Worker reports are still in memory and will be proposed again.
             self.lead.reports.retry();
-            // A chain is told once: who is told everything again tells everything again.
+            // Workers report a successor chain only once, but report everything again after full
+            // assignments.
             self.lead.dispatch.begin_again();
         } else {
             self.lead = Lead::default();
@@ -211,7 +215,7 @@ impl Manager {
         }
     }
 
-    /// The first own entry is applied: from here on everything is planned on what is there.
+    /// Starts acting as leader once the first entry of its term is applied.
     fn decides(&mut self, now: Now, out: &mut Vec<Output>) {
         self.leads = Leads::Yes;
         let lead = &mut self.lead;
@@ -229,7 +233,7 @@ impl Manager {
         }
     }
 
-    /// Leadership is elsewhere: what waits may come to be or not.
+    /// Becomes a follower and fails pending requests. Entries in flight may or may not commit.
     pub(super) fn follows(&mut self, term: u64, leader: Option<NodeId>, out: &mut Vec<Output>) {
         if self.leads != Leads::No {
             let mut lead = std::mem::take(&mut self.lead);
@@ -244,7 +248,7 @@ impl Manager {
                 tell(request, CommandError::NotLeader { leader }, out);
             }
         }
-        // What they wait for may never come here.
+        // The index that these reads wait for may never be applied here.
         for (request, _) in std::mem::take(&mut self.reads) {
             let reply = Err(CommandError::NotLeader { leader });
             out.push(Output::Reply { request, reply });
@@ -263,14 +267,15 @@ impl Manager {
         })
     }
 
-    /// Asks for a snapshot when the log has grown enough: by as much as the last one was large, or a
-    /// large state would be written again and again; but before users are refused for want of room.
+    /// Requests a snapshot once the log has grown by the size of the last one, so that a large
+    /// state is not rewritten constantly. Snapshots earlier if requests would otherwise be rejected
+    /// for size.
     pub(super) fn save_snapshot(&mut self, out: &mut Vec<Output>) {
         let room = STATE_BYTES_MAX.saturating_sub(self.state_bytes);
         let enough = self.state_bytes.min(room).max(self.config.snapshot_after_bytes).max(1);
         let grown = self.grown_bytes >= enough;
-        // A majority may have what this disk has not: the log goes on behind a snapshot only where
-        // it holds the snapshot's entry.
+        // A quorum may have committed entries that are not on this disk yet. The log can continue
+        // after a snapshot only if it contains the snapshot's last entry.
         if self.broken || !grown || self.committed.index() > self.raft.durable_index() {
             return;
         }

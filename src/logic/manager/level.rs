@@ -166,7 +166,7 @@ impl Manager {
         if cluster > known { Err(TooOld { cluster, known }) } else { Ok(()) }
     }
 
-    /// Stops the state machine if it does not.
+    /// Stops the state machine if it does not support the committed level.
     pub(super) fn stop_if_too_old(&mut self, out: &mut Vec<Output>) {
         if let Err(error) = self.check_level() {
             self.broken = true;

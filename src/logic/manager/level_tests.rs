@@ -1,4 +1,4 @@
-//! Clusters of two releases: when the feature level is raised, and what becomes of who does not know it.
+//! Tests of mixed-release clusters: when the feature level rises, and how older nodes are handled.
 
 use super::begin_tests::{Lab, ME, config};
 use super::io::{Command, Config, Input, Output, Report};
@@ -22,14 +22,14 @@ const SECOND: Span = Span::from_secs(1);
 const ALMOST: Span = Span(RAISE_AFTER.0 - SECOND.0);
 
 impl Lab {
-    /// Three managers that have begun with level 1; the leader has a newer release since.
+    /// Three managers at level 1, whose leader has been upgraded.
     fn upgraded() -> Self {
         let mut lab = Self::new();
         lab.manager.config.feature_level = 2;
         lab
     }
 
-    /// A node has a session again, with a release that knows this level.
+    /// Reconnects a node with a release that supports this level.
     fn runs(&mut self, id: u128, feature_level: u32) {
         let node = NodeId::new(id);
         let description = NodeDescription {
@@ -41,7 +41,7 @@ impl Lab {
         self.step(Input::WorkerJoined { node, description, feature_level });
     }
 
-    /// The others go on answering.
+    /// Advances time while the followers keep responding.
     fn pass(&mut self, span: Span) {
         let until = self.now + span;
         while self.now < until {
@@ -106,7 +106,7 @@ fn at_level(node: u128, feature_level: u32) -> Config {
 const NOW: Now = Now { mono: Time(0), wall: Wall(1) };
 
 #[test]
-fn the_level_is_raised_once_when_all_managers_have_known_it_for_a_while() {
+fn level_rises_once_after_all_managers_support_it_for_the_window() {
     let mut lab = Lab::upgraded();
     lab.runs(8, 2);
     lab.pass(RAISE_AFTER + SECOND);
@@ -129,7 +129,7 @@ fn the_level_is_raised_once_when_all_managers_have_known_it_for_a_while() {
 }
 
 #[test]
-fn a_manager_that_does_not_know_the_level_stops_and_says_what_helps() {
+fn too_old_manager_stops_with_a_remedy() {
     let lab = Lab::raised();
     let (term, commit) = (lab.manager.raft.term(), lab.log.last().unwrap().index);
     for known in [1, 2] {
@@ -156,7 +156,7 @@ fn a_manager_that_does_not_know_the_level_stops_and_says_what_helps() {
                     the release that the managers run";
         assert_eq!(reasons, [text][..2 - known as usize]);
 
-        // The same where it was replaced by an older one and starts with its log.
+        // The same applies to a downgraded manager that starts with its existing log.
         let hard_state = HardState { term, commit, ..lab.hard_state };
         let recovered = Recovered { hard_state, entries: lab.log.clone(), ..Recovered::default() };
         let error = Manager::new(at_level(ME, known), recovered, NOW).err();
@@ -171,7 +171,7 @@ fn a_manager_that_does_not_know_the_level_stops_and_says_what_helps() {
 }
 
 #[test]
-fn a_node_whose_release_is_too_old_becomes_no_manager_before_it_is_upgraded() {
+fn too_old_node_cannot_become_a_manager() {
     let mut lab = Lab::raised();
     let node = NodeId::new(10);
     let (description, address) = (Box::default(), "10.0.0.10".to_owned());
@@ -195,7 +195,7 @@ fn a_node_whose_release_is_too_old_becomes_no_manager_before_it_is_upgraded() {
         lab.manager.store().node(node).unwrap().spec.role
     };
     assert_eq!(promote(&mut lab, 51), Role::Worker);
-    // It was made one while nobody knew what it runs.
+    // Promotion succeeds while the node is disconnected and its level is unknown.
     lab.step(Input::WorkerLeft { node });
     assert_eq!(promote(&mut lab, 52), Role::Manager);
     lab.runs(10, 1);

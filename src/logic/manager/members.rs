@@ -1,9 +1,9 @@
-//! Roles and members: who the user wants to be a manager becomes a member of consensus, one change
-//! at a time, first without and then with a vote (swarmkit `manager/role_manager.go`, which looks
-//! every 5 s; here what is wanted is compared when a node, the members or a learner's progress
-//! changed).
+//! Reconciles Raft membership with node roles, one change at a time. A new manager joins as a
+//! learner and is then promoted. swarmkit's `manager/role_manager.go` polls every 5 s, whereas this
+//! runs when a node, the membership or a learner's progress changes.
 //!
-//! Not here: certificates. A node is given a vote only when it has told the address of its manager.
+//! Certificates are handled elsewhere. A node becomes a member only after reporting its manager
+//! address.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +13,11 @@ use crate::base::time::{Now, Span};
 use crate::logic::raft::io::{MEMBERS_MAX, MemberChange, ProposeError};
 use crate::model::node::Role;
 
-/// How long a change that is not possible now is left alone.
+/// Retry delay for a change that is temporarily impossible.
 const ROLES_EVERY: Span = Span::from_secs(1);
 
 impl Manager {
-    /// Proposes the next change, if one is wanted and none is under way.
+    /// Proposes the next membership change, if one is needed and none is in progress.
     pub(super) fn arrange_members(&mut self, now: Now) {
         let due = self.lead.roles_at.is_some_and(|at| at <= now.mono);
         if !due {
@@ -36,10 +36,10 @@ impl Manager {
         let all: BTreeSet<NodeId> = members.voters.union(&members.learners).copied().collect();
         let caught_up = &self.lead.caught_up;
         let promote = members.learners.intersection(&wanted).find(|id| caught_up.contains(id));
-        // Where all places are taken one has to be free first.
+        // At the member limit, a removal must come first.
         let mut new = wanted.difference(&all).filter(|id| !self.is_too_old(**id));
         let add = new.next().filter(|_| all.len() < MEMBERS_MAX);
-        // This manager itself goes last: the others are better off with a leader until then.
+        // Remove this manager last, so that the others keep a leader until then.
         let me = self.config.node;
         let gone = || all.difference(&wanted);
         let remove = gone().find(|id| **id != me).or_else(|| gone().next());
@@ -53,14 +53,14 @@ impl Manager {
                 self.lead.planned.skip(index);
                 self.lead.flight.push(index, 0, None);
             }
-            // The commit of the change that is under way comes back here; who has caught up still has
-            // then.
+            // The pending change's commit triggers another attempt, and `caught_up` is preserved
+            // for it.
             Err(ProposeError::ChangeUnderWay | ProposeError::NotLeader) => {}
-            // Consensus tells once more when the learner has caught up again.
+            // Raft reports again when the learner has caught up.
             Err(ProposeError::BadChange) => {
                 self.lead.caught_up.retain(|id| MemberChange::Promote(*id) != change);
             }
-            // Managers that do not answer, or too much to do: it passes.
+            // These conditions are transient.
             Err(
                 ProposeError::QuorumLost
                 | ProposeError::Transferring
@@ -70,7 +70,7 @@ impl Manager {
         }
     }
 
-    /// Whether the managers that would be left are a majority that can be reached.
+    /// Whether a quorum of the remaining voters is reachable without this one.
     pub(super) fn can_lose(&self, now: Now, id: NodeId) -> bool {
         let members = self.raft.members();
         if !members.voters.contains(&id) {
@@ -107,7 +107,7 @@ mod tests {
         tickets.collect()
     }
 
-    /// The disk and whoever follows keep up.
+    /// Feeds inputs and acknowledges writes until nothing is pending.
     fn settle(manager: &mut Manager, mut inputs: Vec<Input>) {
         while let Some(input) = inputs.pop() {
             inputs.extend(step(manager, input));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn with_all_places_taken_who_is_demoted_makes_room_for_who_waits() {
+    fn demotion_at_the_member_limit_admits_a_waiting_manager() {
         let mut manager = alone();
         for id in 100..100 + MEMBERS_MAX as u128 {
             let asked = add(&mut manager, id);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn who_catches_up_while_another_is_added_gets_its_vote() {
+    fn learner_is_promoted_after_a_concurrent_add() {
         let mut manager = alone();
         let asked = add(&mut manager, 8);
         settle(&mut manager, asked);
@@ -178,7 +178,7 @@ mod tests {
         let lives = said(&manager, 8, Body::HeartbeatReply { read: 0 });
         step(&mut manager, lives);
 
-        // 9 is on its way to the disk when 8 has caught up.
+        // Node 8 catches up while the addition of node 9 is being persisted.
         let mut asked = add(&mut manager, 9);
         let has_it_all = said(&manager, 8, Body::AppendOk { index });
         asked.extend(step(&mut manager, has_it_all));

@@ -1,9 +1,10 @@
-//! What each node is told of the cluster's services: everything when it joins, then what changed.
+//! Sends service discovery and routing records (`Fact`s) to each node: a full set when it joins,
+//! then incremental changes.
 //!
-//! All sessions are told the same facts, each those of the networks that it is on: so they are kept
-//! once, and of a session only its networks. What may have changed is known from what was committed
-//! and from which nodes went down or came back. Nothing waits here: reports are committed in batches,
-//! so a storm of tasks is as many messages as entries.
+//! Each node gets the records of the networks it is on. Records are therefore stored once, and a
+//! session tracks only its networks. Changes come from committed entries and node state changes.
+//! There is no batching here, because reports are already committed in batches and each entry
+//! yields at most one message per node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,32 +18,32 @@ use crate::model::object::ObjectId;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
 
-/// What a node knows.
+/// What has been sent to one node.
 #[derive(Debug, Default)]
 struct Session {
-    /// Joined and not yet told.
+    /// The node needs the full set.
     fresh: bool,
     networks: BTreeSet<NetworkId>,
 }
 
-/// What all nodes know together.
+/// The mesh records and the sessions that receive them.
 #[derive(Debug, Default)]
 pub(super) struct Mesh {
     sessions: BTreeMap<NodeId, Session>,
     facts: Facts,
-    /// To be looked at.
+    /// Objects whose records may have changed.
     nodes: BTreeSet<NodeId>,
     services: BTreeSet<ServiceId>,
-    /// With each network that they are on, or were.
+    /// Tasks, paired with each current or former network.
     tasks: BTreeSet<(TaskId, NetworkId)>,
-    /// Nodes that a task came to or left.
+    /// Nodes whose set of networks may have changed.
     moved: BTreeSet<NodeId>,
-    /// Somebody has joined and is not yet told.
+    /// Some session needs the full set.
     has_fresh: bool,
 }
 
 impl Mesh {
-    /// A node began a session: it is told everything.
+    /// Starts a node's session. It gets the full set.
     pub(super) fn join(&mut self, node: NodeId) {
         self.sessions.insert(node, Session { fresh: true, ..Session::default() });
         self.has_fresh = true;
@@ -53,7 +54,7 @@ impl Mesh {
         self.sessions.remove(&node);
     }
 
-    /// Everything is looked at and told anew: this manager has just begun to decide.
+    /// Recomputes and resends all records when this manager starts leading.
     pub(super) fn begin_again(&mut self, store: &Store) {
         self.sessions.values_mut().for_each(|session| session.fresh = true);
         self.has_fresh = true;
@@ -114,7 +115,7 @@ impl Mesh {
         }
     }
 
-    /// Tells each node what it does not know yet.
+    /// Sends each node its pending changes.
     pub(super) fn flush(
         &mut self,
         store: &Store,
@@ -159,7 +160,7 @@ impl Mesh {
         }
     }
 
-    /// Brings the facts up to date; which of them are new, differ or are gone.
+    /// Updates the records and returns the keys that were added, changed or removed.
     fn look(&mut self, store: &Store, is_down: impl Fn(NodeId) -> bool) -> Vec<Key> {
         let mut changed = Vec::new();
         let facts = &mut self.facts;
@@ -193,7 +194,7 @@ fn places(task: &Task) -> impl Iterator<Item = (TaskId, NetworkId)> {
     task.addresses.iter().map(|address| (task.id, address.network))
 }
 
-/// The networks that a node is told of: the ingress network, and those of its tasks.
+/// The networks whose records a node receives: ingress, and those of its tasks.
 fn networks_of(store: &Store, node: NodeId) -> BTreeSet<NetworkId> {
     let live = store.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
     let attached = live.flat_map(|task| &task.addresses).map(|address| address.network);
@@ -222,8 +223,8 @@ fn of_service(network: &Network, service: &Service) -> Option<Fact> {
     })
 }
 
-/// On the ingress network what serves is told. On others also what starts or stops: others may be
-/// called by it, and ask who it is.
+/// A task's record on a network. On ingress, only serving tasks have one. Elsewhere, starting and
+/// stopping tasks do too, because peers that they call may look them up.
 fn of_task(network: &Network, task: &Task) -> Option<Fact> {
     let address = task.addresses.iter().find(|address| address.network == network.id)?;
     let state = task.status.state;

@@ -1,4 +1,4 @@
-//! Whatever happens, each node knows what it would be told if it joined just now.
+//! Tests that incremental mesh updates always match a full sync.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ struct Lab {
     nodes: Nodes,
     mesh: Mesh,
     known: BTreeMap<NodeId, Facts>,
-    /// Messages since the start.
+    /// The number of messages sent.
     told: usize,
 }
 
@@ -108,7 +108,7 @@ fn task(id: u128, service: u128, on: u128, state: TaskState) -> Task {
     task
 }
 
-/// A session, a node's state, or an entry with some changes.
+/// Applies a random session change, node state change or entry.
 fn random(lab: &mut Lab, rng: &mut Rng) {
     let on = NodeId::new(u128::from(1 + rng.below(4)));
     match rng.below(12) {
@@ -162,7 +162,7 @@ fn change(rng: &mut Rng) -> Change {
 }
 
 #[test]
-fn each_node_knows_what_it_would_be_told_if_it_joined_now() {
+fn incremental_updates_match_a_full_sync() {
     for seed in 0..10 {
         let (mut lab, mut rng) = (Lab::new(), Rng::new(seed));
         for _step in 0..200 {
@@ -173,7 +173,7 @@ fn each_node_knows_what_it_would_be_told_if_it_joined_now() {
 }
 
 #[test]
-fn a_storm_is_one_message_for_each_node_and_nothing_is_told_while_nothing_changes() {
+fn one_message_per_node_per_entry_and_none_without_changes() {
     let mut lab = Lab::new();
     for node in 1..=3 {
         lab.join(NodeId::new(node));
@@ -188,7 +188,7 @@ fn a_storm_is_one_message_for_each_node_and_nothing_is_told_while_nothing_change
     lab.flush();
     lab.write(put(fifty(TaskState::Running)));
     assert_eq!(lab.told - before, 3, "what is written again is no news");
-    // A node that goes down takes its tasks along, and brings them back.
+    // A node's tasks stop serving while it is down.
     let served = |lab: &Lab| {
         let facts = lab.known[&NodeId::new(3)].iter();
         let serves = |fact: &&Fact| matches!(fact, Fact::Task { serves: true, ports, .. } if !ports.is_empty());
@@ -204,7 +204,7 @@ fn a_storm_is_one_message_for_each_node_and_nothing_is_told_while_nothing_change
 }
 
 #[test]
-fn a_node_is_told_nothing_of_networks_that_it_is_not_on() {
+fn node_receives_only_its_own_networks() {
     let mut lab = Lab::new();
     lab.join(NodeId::new(1));
     lab.join(NodeId::new(2));

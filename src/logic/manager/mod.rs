@@ -1,19 +1,18 @@
-//! The manager machine: consensus, store, orchestrator, allocator, scheduler and dispatch in one
-//! `step()`.
+//! The manager state machine: Raft, store, orchestrator, allocator, scheduler and dispatcher behind
+//! one `step()`.
 //!
-//! Every manager keeps `committed`: what a majority holds, the same on all of them at the same
-//! index. The one that leads also keeps `planned`: what is in flight on top of it. Every decision is
-//! made there, so that pipelining neither loses an update nor leases an address twice; it is made
-//! anew when leadership changes or the disk refuses. Preconditions decide once more when an entry is
-//! applied.
+//! Every manager holds `committed`, the replicated state, which is identical on all managers at the
+//! same index. The leader also holds `planned`, which adds the entries in flight. All decisions use
+//! `planned`, so that pipelining neither loses an update nor leases an address twice. It is rebuilt
+//! when leadership changes or the disk rejects a write. Preconditions are checked again when an
+//! entry is applied.
 //!
-//! One step: consensus takes the input in, what it committed is applied, the services that this
-//! touched are looked at, the new entries go out as one batch, the workers are told what was
-//! committed.
+//! Each step feeds the input to Raft, applies committed entries, reconciles the affected services,
+//! flushes new entries as one batch, and sends committed changes to the workers.
 //!
-//! **Invariants:** `planned` = `committed` + entries in flight. Nothing is decided before the first
-//! entry of this manager's own term is applied. A write is answered, and a worker told, only after
-//! its entry is committed. With nothing to do and nobody to keep in touch with there is no deadline.
+//! **Invariants:** `planned` = `committed` + entries in flight. The leader decides nothing before
+//! the first entry of its term is applied. Replies to writes and assignments are sent only after
+//! commit. An idle manager without peers has no deadline.
 
 mod begin;
 #[cfg(test)]
@@ -82,27 +81,28 @@ use crate::model::cluster::Founding;
 use crate::model::entry::Change;
 use crate::model::node::{NodeDescription, NodeState};
 
-/// Shortest wait before the manager tries its own writes again after the disk refused.
+/// Minimum backoff before retrying internal writes after the disk rejected one.
 pub const REFUSED_WAIT_MIN: Span = Span::from_secs(1);
 
-/// Longest such wait.
+/// Maximum backoff.
 pub const REFUSED_WAIT_MAX: Span = Span::from_secs(30);
 
-/// Most commands that wait for a new leader's first entry; the next one is told to come again.
+/// Maximum number of commands queued until a new leader's first entry is applied. Further clients
+/// are asked to retry.
 const EARLY_MAX: usize = 256;
 
-/// How far this manager is with leading.
+/// This manager's leadership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Leads {
-    /// It follows.
+    /// Not the leader.
     No,
-    /// It was elected; it decides once the entry at this index is applied.
+    /// Elected, and waiting for the entry at this index to be applied.
     From(u64),
-    /// It decides.
+    /// The active leader.
     Yes,
 }
 
-/// The manager.
+/// The manager state machine.
 #[derive(Debug)]
 pub struct Manager {
     config: Config,
@@ -111,7 +111,7 @@ pub struct Manager {
     /// Members as of `committed`.
     members: raft::Members,
     committed: Store,
-    /// What changed last in it, for who watches.
+    /// Recent changes to `committed`, for watchers.
     feed: Feed,
     /// Term of the entry that `committed` is at.
     committed_term: u64,
@@ -121,74 +121,74 @@ pub struct Manager {
     state_bytes: u64,
     /// Reads that may be answered once this index is applied.
     reads: Vec<(RequestId, u64)>,
-    /// Who makes the cluster, once this manager leads.
+    /// This node's description, if it is bootstrapping the cluster.
     founder: Option<NodeDescription>,
-    /// What the cluster begins with, as long as it has not begun.
+    /// Options for the bootstrap.
     founding: Founding,
-    /// The disk refused.
+    /// Backoff after the disk rejected a write.
     blocked: Option<Blocked>,
-    /// The last write, where it makes room.
+    /// The latest write, if it was urgent.
     urgent: Option<Ticket>,
-    /// What the disk said last.
+    /// The disk's last error message.
     refusal: String,
     broken: bool,
-    /// What is to be done since the start, told with the first step.
+    /// Outputs produced during recovery, emitted by the first step.
     pending: Vec<Output>,
     leads: Leads,
     lead: Lead,
 }
 
-/// What only a leader keeps. Empty on all others.
+/// Leader-only state. Empty on followers.
 #[derive(Debug, Default)]
 struct Lead {
     planned: Store,
     flight: Flight,
-    /// Commands that came before it may decide.
+    /// Commands received before the first entry of the term was applied.
     early: VecDeque<(RequestId, Command)>,
     /// Follows `planned`.
     nodes: Nodes,
     /// Which nodes are down. `nodes` has them as `Unknown` until their tasks are to be replaced.
     failover: Failover,
-    /// When each node was last heard of.
+    /// When each node last responded.
     heard: BTreeMap<NodeId, Time>,
     reports: Reports,
     dispatch: Dispatch,
     mesh: Mesh,
     memories: BTreeMap<ServiceId, Memory>,
-    /// Services to be looked at in this step.
+    /// Services to reconcile in this step.
     dirty: BTreeSet<ServiceId>,
-    /// Services that were looked at while the disk refused, and need more than it has room for.
+    /// Services whose changes are deferred until the disk has space.
     held: BTreeSet<ServiceId>,
     /// Services with a task that waits for a node or an address.
     waiting: BTreeSet<ServiceId>,
-    /// When to look at a service even if nothing happens.
+    /// Timers for reconciling services.
     wakes: BTreeMap<ServiceId, Time>,
-    /// The nodes that are down, and when what they hold is given up.
+    /// Nodes that are down, and when their tasks become orphaned.
     down: BTreeMap<NodeId, Time>,
-    /// Nodes that were down, have a session again and have not told yet what runs there.
+    /// Nodes that reconnected after being down and have not yet reported their tasks.
     returning: BTreeSet<NodeId>,
-    /// What nodes said of themselves, until it is committed.
+    /// Reported node descriptions that are not yet committed.
     descriptions: BTreeMap<NodeId, NodeDescription>,
     /// Descriptions with fields that the log can store only after the feature level rises.
     deferred_descriptions: BTreeMap<NodeId, NodeDescription>,
-    /// The newest feature level that each node in a session knows.
+    /// The highest feature level that each connected node supports.
     levels: BTreeMap<NodeId, u32>,
-    /// When the cluster's is raised.
+    /// The scheduled raise of the cluster's feature level.
     raise: Option<Raise>,
-    /// Chains that workers told while nothing could be written, at most one for each task.
+    /// Successor chains reported while writes were impossible, at most one per task.
     unadopted: Vec<(NodeId, Adopted)>,
-    /// The last task that was moved for the sake of the spread.
+    /// The last task moved by rebalancing.
     moved: Option<Moved>,
-    /// When to look whether another is to be moved.
+    /// When to check for rebalancing next.
     rebalance_at: Option<Time>,
-    /// When roles and members are to be compared.
+    /// When to reconcile Raft membership with node roles.
     roles_at: Option<Time>,
     /// Learners that have caught up.
     caught_up: BTreeSet<NodeId>,
 }
 
 impl Manager {
-    /// Takes an input in. Never blocks, never fails.
+    /// Processes one input. Never blocks or fails.
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
         out.append(&mut self.pending);
         if self.broken {
@@ -223,7 +223,7 @@ impl Manager {
         if self.leads == Leads::Yes {
             let term = self.raft.durable_term();
             let Lead { dispatch, mesh, reports, failover, .. } = &mut self.lead;
-            // First, so that whom a new task calls is known before it starts.
+            // Send mesh updates first, so that a new task can resolve its peers when it starts.
             mesh.flush(&self.committed, |node| failover.is_down(node), out);
             dispatch.flush(&self.committed, reports, term, out);
         }
@@ -244,12 +244,12 @@ impl Manager {
                 self.consensus(now, raft::Input::Persisted { ticket }, out);
             }
             Input::PersistRefused { ticket, reason } => self.refused(now, ticket, reason, out),
-            // Until then the log below the snapshot is simply longer.
+            // The log is compacted only once the snapshot is durable.
             Input::SnapshotSaved { index } => self.raft.compact(index),
             Input::SnapshotRefused { index: _ } => {}
             Input::Stopping => {
                 let mut wants = Vec::new();
-                // Without another manager there is nobody to hand anything to.
+                // The transfer fails if there is no other manager.
                 if self.raft.transfer(now.mono, None, &mut wants).is_ok() {
                     self.obey(now, wants, out);
                 }
@@ -294,7 +294,8 @@ impl Manager {
         if self.leads == Leads::Yes {
             let lead = &self.lead;
             let wake = lead.wakes.values().min().copied();
-            // What is left to look at while the log is full goes on when the disk answers.
+            // While too many entries are in flight, remaining work resumes on their completion and
+            // needs no timer.
             let can = !lead.flight.is_full() && self.raft.takes_proposals();
             let left =
                 !lead.dirty.is_empty() || !lead.held.is_empty() || !lead.unadopted.is_empty();
@@ -314,13 +315,13 @@ impl Manager {
         self.committed.cluster().is_some()
     }
 
-    /// Whether this manager leads and decides.
+    /// Whether this manager is the active leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.leads == Leads::Yes
     }
 
-    /// The consensus machine; for checks and figures.
+    /// The Raft state machine, for checks and metrics.
     #[must_use]
     pub const fn raft(&self) -> &Raft {
         &self.raft
@@ -332,20 +333,20 @@ impl Manager {
         &self.committed
     }
 
-    /// How each node is, as far as this manager knows; a follower knows nothing.
+    /// Each node's state. Only the leader knows these.
     #[must_use]
     pub fn node_states(&self) -> Vec<(NodeId, NodeState)> {
         self.committed.nodes().map(|node| (node.id, self.node_state(node.id))).collect()
     }
 
-    /// What changed last in it.
+    /// Recent changes to the committed state.
     #[must_use]
     pub const fn feed(&self) -> &Feed {
         &self.feed
     }
 
-    /// Looks at every service that something happened to, or whose time has come. While the disk
-    /// refuses only what makes room is written ([`full`]).
+    /// Reconciles every service that changed or whose timer expired. While the disk is full, only
+    /// changes that free space are written ([`full`]).
     fn look(&mut self, now: Now) {
         let blocked = self.is_blocked(now);
         let lead = &mut self.lead;
@@ -384,7 +385,7 @@ impl Manager {
                 continue;
             }
             if !self.write_own(now, changes) {
-                // What was not taken is seen again.
+                // Reset, so that the rejected changes are planned again.
                 if let Some(memory) = self.lead.memories.get_mut(&id) {
                     memory.reset();
                 }
@@ -392,7 +393,7 @@ impl Manager {
                     self.lead.dirty.insert(id);
                     break;
                 }
-                // It cannot be written as it is: the others go first.
+                // These changes cannot be written. Retry later, so that other services can proceed.
                 self.lead.wakes.insert(id, now.mono + REFUSED_WAIT_MAX);
             }
         }

@@ -1,4 +1,4 @@
-//! Networks: made, removed, and looked for when a service names them.
+//! Creates and removes networks, and checks that a service's networks exist.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::model::object::{Object, ObjectId};
 use crate::model::service::{PublishMode, ServiceSpec};
 use crate::model::task::Task;
 
-/// Networks of a cluster: each node is told all of them, and each is a few rules in its kernel.
+/// Maximum number of networks, each of which costs a node a few kernel rules.
 const NETWORKS_MAX: usize = 1_024;
 
 impl Manager {
@@ -86,7 +86,8 @@ impl Manager {
         }
     }
 
-    /// Tasks that are asked to end keep their addresses until they have; they hold up nobody.
+    /// Removes an unused network. Stopping tasks keep their addresses until they exit, but do not
+    /// block the removal.
     pub(super) fn remove_network(&mut self, now: Now, request: RequestId, id: NetworkId) -> Asked {
         let planned = &self.lead.planned;
         let missing = || CommandError::NotFound(format!("network {id} not found"));
@@ -126,7 +127,7 @@ impl Manager {
         self.remove(now, request, ObjectId::Network(id), version)
     }
 
-    /// The networks that a service needs are there.
+    /// Checks that a service's networks exist.
     pub(super) fn check_networks(&self, spec: &ServiceSpec) -> Result<(), CommandError> {
         allocator::check_networks(&self.lead.planned, spec).map_err(|error| match error {
             AddressError::NoNetwork(_) => CommandError::NotFound(error.to_string()),
@@ -137,7 +138,7 @@ impl Manager {
     }
 }
 
-/// Gateway and range lie in the subnet.
+/// Checks that the gateway and range are inside the subnet.
 fn check_addresses(wanted: &NetworkSpec, subnet: Subnet) -> Result<(), CommandError> {
     let refuse = |what: String| {
         Err(CommandError::Invalid(format!("invalid network config: {what}: it is not in {subnet}")))

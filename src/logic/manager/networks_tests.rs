@@ -1,4 +1,4 @@
-//! Networks through the manager: what is made, what is refused, and in which words.
+//! Tests of network creation and removal through the manager, including error messages.
 
 use super::Manager;
 use super::begin_tests::config;
@@ -104,7 +104,7 @@ fn on(name: &str, network: NetworkId) -> ServiceSpec {
 }
 
 #[test]
-fn networks_are_cut_from_the_pool_and_keep_clear_of_everything() {
+fn subnets_come_from_the_pool_and_never_overlap() {
     let mut lab = Lab::new();
     let first = lab.create(named("first")).unwrap();
     let given = NetworkSpec { subnet: Some(subnet("10.0.2.0/23")), ..named("given") };
@@ -127,7 +127,7 @@ fn networks_are_cut_from_the_pool_and_keep_clear_of_everything() {
 }
 
 #[test]
-fn what_cannot_be_a_network_is_refused() {
+fn invalid_networks_are_rejected() {
     let mut lab = Lab::new();
     let ingress = lab.named("ingress");
     let block = Some(subnet("10.9.0.0/24"));
@@ -159,7 +159,7 @@ fn what_cannot_be_a_network_is_refused() {
 }
 
 #[test]
-fn a_network_in_use_stays() {
+fn network_in_use_cannot_be_removed() {
     let mut lab = Lab::new();
     let id = lab.create(named("back")).unwrap();
     let service = lab.serve(on("db", id)).unwrap();
@@ -176,7 +176,7 @@ fn a_network_in_use_stays() {
 }
 
 #[test]
-fn a_node_is_told_of_the_networks_of_its_tasks_alone() {
+fn assignments_include_only_the_tasks_networks() {
     let network = |id| Object::Network(Box::new(fixture::network(id, &format!("n{id}"), 24)));
     let mut task = fixture::task(1, 1);
     (task.node, task.status.state) = (Some(NodeId::new(1)), TaskState::Assigned);
@@ -191,7 +191,7 @@ fn a_node_is_told_of_the_networks_of_its_tasks_alone() {
 }
 
 #[test]
-fn the_ingress_network_may_be_made_anew_with_another_subnet() {
+fn ingress_can_be_recreated_with_another_subnet() {
     let mut lab = Lab::new();
     let publishing = || {
         let mut spec = fixture::spec("web", "image", 1);

@@ -1,4 +1,4 @@
-//! Nodes: they join, are changed and removed, and are heard of.
+//! Adds, updates and removes nodes, and tracks their sessions and health.
 
 use super::command::Asked;
 use super::io::CommandError;
@@ -18,11 +18,11 @@ use crate::model::resource::Resource;
 use crate::model::schema;
 
 impl Manager {
-    /// A node joined, or tells another address.
+    /// Adds a node that joined, or updates the address of an existing one.
     pub(super) fn add_node(&mut self, now: Now, request: RequestId, new: NewNode) -> Asked {
         let NewNode { id, description, role, address, manager } = new;
         let (condition, node) = match self.lead.planned.node(id) {
-            // What the user wanted of it since it joined stays.
+            // Preserve the existing spec.
             Some(old) => {
                 let condition = Precondition::Version(ObjectId::Node(id), old.meta.version);
                 let mut node = old.as_ref().clone();
@@ -42,7 +42,7 @@ impl Manager {
         Ok(None)
     }
 
-    /// The user wants something else of a node.
+    /// Replaces a node's spec.
     pub(super) fn update_node(
         &mut self,
         now: Now,
@@ -80,7 +80,7 @@ impl Manager {
         Ok(None)
     }
 
-    /// The user wants a node gone.
+    /// Removes a node and revokes its certificate.
     pub(super) fn remove_node(
         &mut self,
         now: Now,
@@ -107,20 +107,21 @@ impl Manager {
         let mut changes: Vec<Change> = self.void_certificate(id).into_iter().collect();
         changes.push(Change::Remove(ObjectId::Node(id)));
         self.write_asked(now, request, vec![current], changes)?;
-        // What it held is given up; whatever of this is lost is done when its services are looked at.
+        // Orphan its tasks. If this write is lost, reconciling the services repeats it.
         let lead = &self.lead;
         let mut draft = Draft::new(&lead.planned, &lead.nodes, &mut self.rng, now);
         orchestrator::orphan_all(&mut draft, id);
         let changes = draft.into_changes();
-        // With what a full disk refuses, the removal would be refused, too.
+        // On a full disk, a non-urgent write would get the removal rejected along with it.
         if !self.is_blocked(now) || changes.iter().all(Change::makes_room) {
             self.write_own(now, changes);
         }
         Ok(None)
     }
 
-    /// The cluster's trust without a node that is removed: in one entry with that, so no leader can forget
-    /// it. Where there is no trust, or a newer release's, nobody issues certificates here.
+    /// The change that revokes a node's certificate. It shares an entry with the removal, so that a
+    /// leader change cannot lose it. `None` if the trust resource is missing or from a newer
+    /// release, in which case this manager issues no certificates.
     pub(super) fn void_certificate(&self, id: NodeId) -> Option<Change> {
         let old = self.lead.planned.resource_named(RESOURCE_KIND, RESOURCE_NAME)?;
         let mut trust = ClusterTrust::decode(&old.payload).ok()?;
@@ -129,7 +130,7 @@ impl Manager {
         Some(Change::Put(Object::Resource(Box::new(resource))))
     }
 
-    /// A worker began a session.
+    /// Handles a new worker session.
     pub(super) fn worker_joined(
         &mut self,
         now: Now,
@@ -145,7 +146,7 @@ impl Manager {
         self.lead.mesh.join(id);
         self.lead.descriptions.insert(id, description);
         if self.lead.levels.insert(id, feature_level) != Some(feature_level) {
-            // It may have waited for that to be a member.
+            // The node may have been waiting for an upgrade to become a Raft member.
             self.lead.roles_at = Some(now.mono);
         }
         let down = self.lead.nodes.state(id) == NodeState::Down;
@@ -156,7 +157,7 @@ impl Manager {
         }
     }
 
-    /// Logs what nodes said of themselves where that is news; kept until it is committed.
+    /// Writes changed node descriptions to the log, retaining each until it is committed.
     pub(super) fn describe(&mut self, now: Now) {
         let mut changes = Vec::new();
         let (level, committed) = (self.log_level(), &self.committed);
@@ -180,7 +181,7 @@ impl Manager {
         self.write_own(now, [changes, claims].concat());
     }
 
-    /// The evidence says something else of a node than before.
+    /// Handles a change in a node's health.
     pub(super) fn health(&mut self, now: Now, id: NodeId, state: NodeState) {
         if self.leads == Leads::No {
             return;
@@ -271,8 +272,8 @@ impl Manager {
         }
     }
 
-    /// A node that was down told what really runs there: it is back. Not before that: a replacement
-    /// must not be taken back for a task that turns out to be dead.
+    /// Marks a reconnected node ready once it has reported its tasks. Doing so earlier could
+    /// withdraw the replacement of a task that turns out to be dead.
     pub(super) fn returned(&mut self, now: Now, id: NodeId) {
         if self.lead.returning.remove(&id) {
             self.set_state(now, id, NodeState::Ready);
@@ -280,7 +281,7 @@ impl Manager {
     }
 }
 
-/// A node that joins, as its join names it.
+/// The fields of a join request.
 #[derive(Debug)]
 pub(super) struct NewNode {
     pub(super) id: NodeId,
@@ -290,7 +291,7 @@ pub(super) struct NewNode {
     pub(super) manager: Option<String>,
 }
 
-/// Swarm's refusal of a swarm without managers.
+/// Swarm's error text for demoting the last manager.
 const LAST_MANAGER: &str = "rpc error: code = FailedPrecondition desc = attempting to demote the \
     last manager of the swarm";
 

@@ -1,5 +1,5 @@
-//! Secrets, configs and resources: made, labelled, removed. What secrets and configs
-//! hold never changes; a service names the one that it was made with.
+//! Creates, labels and removes secrets, configs and resources. The data of secrets and configs is
+//! immutable, and a service refers to a specific one.
 
 use super::Manager;
 use super::command::Asked;
@@ -110,7 +110,7 @@ impl Manager {
         })
     }
 
-    /// Without a version the last one to write wins.
+    /// Creates or replaces a resource. Without `version`, the last write wins.
     pub(super) fn set_resource(
         &mut self,
         now: Now,
@@ -200,7 +200,7 @@ mod tests {
 
     const NOW: Now = Now { mono: Time(1), wall: Wall(1) };
 
-    /// Does what a manager wants of a disk that is always ready; the answer to its user, if any.
+    /// Acknowledges all writes immediately and returns the reply, if any.
     fn perform(manager: &mut Manager, out: Vec<Output>) -> Option<Result<Reply, CommandError>> {
         let mut answer = None;
         for output in out {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_is_replaced_only_as_it_was_seen() {
+    fn replace_resource_rejects_a_stale_version() {
         let mut manager = Manager::new(begin_tests::config(), Recovered::default(), NOW).unwrap();
         let mut out = Vec::new();
         manager.bootstrap(NOW, NodeDescription::default(), &mut out);

@@ -1,4 +1,4 @@
-//! A manager from what was found on its disk.
+//! Recovers a manager from its snapshot and log.
 
 use std::sync::Arc;
 
@@ -15,56 +15,54 @@ use crate::model::cluster::Founding;
 use crate::model::entry::Change;
 use crate::model::object::Object;
 
-/// Most bytes of entries that are proposed and not committed. The manager stops its own work well
-/// below it ([`super::flight`]), so that what users ask for finds room.
+/// Limit on proposed but uncommitted bytes. Background work stops well below it
+/// ([`super::flight`]), leaving capacity for user requests.
 const UNCOMMITTED_BYTES_MAX: u64 = 16 << 20;
 
-/// Most bytes under way to one follower.
+/// Limit on bytes in flight to one follower.
 const IN_FLIGHT_BYTES_MAX: u64 = 4 << 20;
 
-/// What a manager is told once, before its first step.
+/// A manager's static configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This manager's node.
     pub node: NodeId,
-    /// Its cluster.
     pub cluster: ClusterId,
     /// Seed of its ids and jitter.
     pub seed: [u8; 32],
     /// Reports of workers are gathered for this long before they are logged.
     pub report_batch: Span,
-    /// A snapshot is made when the log has grown by this many bytes since the last one.
+    /// Minimum log growth, in bytes, between snapshots.
     pub snapshot_after_bytes: u64,
     /// Address that others reach this node at.
     pub advertise: String,
-    /// The newest feature level that it knows, and has a new cluster begin with.
+    /// The highest supported feature level, at which a new cluster starts.
     pub feature_level: u32,
-    /// Times of the consensus protocol.
+    /// Raft timing.
     pub timing: Timing,
 }
 
-/// What was found in the log cannot be used.
+/// Why the state on disk cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// The snapshot.
+    /// The snapshot is unreadable.
     #[error("cannot read the snapshot at index {index}")]
     Snapshot {
         /// Its last index.
         index: u64,
-        /// Why.
         #[source]
         source: SnapshotError,
     },
-    /// The log.
+    /// The log is invalid.
     #[error("cannot use the log")]
     Log(#[source] raft::RecoverError),
-    /// This release.
+    /// This release is too old for the cluster.
     #[error(transparent)]
     TooOld(#[from] TooOld),
 }
 
 impl Manager {
-    /// With what was found in the log; a manager that is to join has found nothing.
+    /// Creates a manager from its recovered state, which is empty for a joining manager.
     ///
     /// # Errors
     /// When the log holds what this release cannot read; the node must not go on.
@@ -83,7 +81,7 @@ impl Manager {
             }
             (term, members) = (snapshot.term, snapshot.members.clone());
         }
-        // Another stream than that of the ids.
+        // Give Raft a different random stream than the one used for ids.
         let seed = config.seed.map(|byte| byte ^ 0x5a);
         let raft_config = raft::Config {
             id: config.node,
@@ -124,7 +122,7 @@ impl Manager {
     }
 }
 
-/// A log from before there were members is this manager's alone.
+/// Makes this manager the sole voter of a log that predates membership entries.
 fn adopt_single(config: &Config, recovered: &mut raft::Recovered) {
     let found = recovered.snapshot.is_some() || !recovered.entries.is_empty();
     let told = recovered.snapshot.as_ref().is_some_and(|s| !s.members.voters.is_empty())
@@ -142,12 +140,12 @@ fn adopt_single(config: &Config, recovered: &mut raft::Recovered) {
     }
 }
 
-/// The highest epoch that the disk tells of. What is not known to be committed counts, too: an epoch
-/// that somebody wrote is one that others may speak of.
+/// The highest epoch on disk. Uncommitted entries count too, because other nodes may have seen
+/// them.
 ///
-/// Who gives a majority up writes the members first and the epoch behind them. Where it died between
-/// the two, the members tell of it: nothing else takes away more than one at a time. (Of two managers
-/// each has all that was committed, so there an old epoch that goes on loses nothing.)
+/// Forcing a new cluster writes the membership before the epoch. After a crash between the two, the
+/// membership entry implies the new epoch, because nothing else removes several members at once.
+/// With two managers this is undetectable but harmless, since each has all committed entries.
 fn epoch(committed: &Store, recovered: &raft::Recovered) -> u64 {
     let mut epoch = committed.cluster().map_or(0, |cluster| cluster.epoch);
     let mut members = recovered.snapshot.as_ref().map(|snapshot| &snapshot.members);

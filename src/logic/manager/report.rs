@@ -1,12 +1,12 @@
-//! What workers tell: kept in memory at once, logged when it is worth it.
+//! Buffers workers' task reports in memory and writes them to the log in batches.
 //!
-//! A state before `Running` is logged only after a second in it: most tasks pass through them
-//! faster, and a state that is lost with the manager is told again by the worker. Everything else
-//! is gathered for [`Config::report_batch`](super::io::Config) and logged together. That an address
-//! is free again goes along with whatever is written next, or waits for [`CLEANED_WAIT`]. A state
-//! that an update waits for is logged at once, because the wait would add to the downtime.
+//! A state before `Running` is logged only after one second, because most tasks pass through faster
+//! and the worker resends any state that is lost with the manager. Other states are batched for
+//! [`Config::report_batch`](super::io::Config). A released address is logged with the next write,
+//! or after [`CLEANED_WAIT`]. A state that an update waits for is logged at once, because a delay
+//! would add to the downtime.
 //!
-//! **Invariant:** what was told is kept until it is committed.
+//! **Invariant:** a report is retained until it is committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,16 +24,16 @@ use crate::model::task::{Task, TaskState, TaskStatus};
 /// A state before running is logged after this long in it.
 pub(super) const EARLY_STATE_WAIT: Span = Span::from_secs(1);
 
-/// Addresses given back are written after this long at the latest when nobody waits for one.
+/// Maximum delay for logging a released address when no task is waiting.
 pub(super) const CLEANED_WAIT: Span = Span::from_secs(30);
 
-/// Bytes of a status' message, and of its error.
+/// Size limit in bytes for a status's message and for its error.
 const STATUS_TEXT_MAX: usize = 4 << 10;
 
-/// Ports that a status names.
+/// Maximum number of ports in a status.
 const STATUS_PORTS_MAX: usize = 1_024;
 
-/// What was told of one task and is not durable yet.
+/// The uncommitted reports for one task.
 #[derive(Clone, Debug)]
 struct Told {
     status: Option<TaskStatus>,
@@ -45,18 +45,18 @@ struct Told {
 }
 
 impl Told {
-    /// Only a state that will most likely be gone in a moment.
+    /// Whether this holds only a short-lived state before `Running`.
     fn is_early(&self) -> bool {
         let early = |status: &TaskStatus| status.state < TaskState::Running;
         !self.cleaned && !self.removed && self.status.as_ref().is_some_and(early)
     }
 
-    /// The status that was told, unless the task is further by now: it was orphaned meanwhile.
+    /// The reported status, unless the task has since advanced past it, as when orphaned.
     fn news(&self, task: &Task) -> Option<&TaskStatus> {
         self.status.as_ref().filter(|status| status.state >= task.status.state)
     }
 
-    /// The task as it is told; `None` when nothing is left of it.
+    /// The task with the report applied, or `None` if it should be deleted.
     fn on(&self, task: &Task) -> Option<Task> {
         if self.removed && task.desired == TaskState::Remove {
             return None;
@@ -72,19 +72,19 @@ impl Told {
     }
 }
 
-/// What was told and is not durable yet.
+/// All uncommitted reports.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reports {
     told: BTreeMap<TaskId, Told>,
 }
 
 impl Reports {
-    /// When something of it is to be logged.
+    /// When the next report is due to be logged.
     pub(super) fn due(&self) -> Option<Time> {
         self.told.values().filter(|told| !told.proposed).map(|told| told.due).min()
     }
 
-    /// What is durable need not be kept.
+    /// Drops the reports that these effects have committed.
     pub(super) fn committed(&mut self, effects: &[Effect]) {
         for effect in effects {
             let Some((id, task)) = effect.task() else { continue };
@@ -95,7 +95,7 @@ impl Reports {
         }
     }
 
-    /// What was in flight was refused.
+    /// Marks all reports for proposing again after a rejected write.
     pub(super) fn retry(&mut self) {
         for told in self.told.values_mut() {
             told.proposed = false;
@@ -118,7 +118,7 @@ impl Reports {
     }
 }
 
-/// A status as it may be in the store, which has to take it: what a worker says may be of any size.
+/// Truncates a status for the store, because a worker may send any size.
 pub(super) fn bounded(mut status: TaskStatus) -> TaskStatus {
     for text in [&mut status.message, &mut status.err] {
         text.truncate(text.floor_char_boundary(STATUS_TEXT_MAX));
@@ -141,14 +141,14 @@ fn advances_handover(store: &Store, task: &Task, state: TaskState) -> bool {
 }
 
 impl Manager {
-    /// A worker tells.
+    /// Handles a worker's report.
     pub(super) fn report(&mut self, now: Now, node: NodeId, report: Report) {
         if self.leads != Leads::Yes {
-            // It tells everything again when its session with a leader begins.
+            // The worker resends everything when it opens a session with the leader.
             return;
         }
         self.lead.heard.insert(node, now.mono);
-        // What is told of a successor can be taken once it is known.
+        // Adopt successors first, so that their statuses are accepted.
         for chain in report.adopted {
             self.adopt(now, node, chain);
         }
@@ -170,7 +170,8 @@ impl Manager {
         }
     }
 
-    /// States only grow; the same state again with something else to say replaces it.
+    /// Records a status. States only advance, but a status with the same state replaces the old
+    /// one.
     pub(super) fn observe(&mut self, now: Now, node: NodeId, id: TaskId, status: TaskStatus) {
         let status = bounded(status);
         let Some(task) = self.lead.planned.task(id) else { return };
@@ -202,8 +203,9 @@ impl Manager {
         Some(told)
     }
 
-    /// Logs what is due, and with it everything but early states; that, too, when something else
-    /// is written `along`. True when there was something.
+    /// Logs the due reports, together with all others except early states. With `along`, flushes
+    /// even if nothing is due, because another write is going out. Returns whether anything was
+    /// written.
     pub(super) fn flush_reports(&mut self, now: Now, along: bool) -> bool {
         let due = self.lead.reports.due().is_some_and(|at| along || at <= now.mono);
         if self.lead.flight.is_full() || !self.raft.takes_proposals() || !due {

@@ -1,7 +1,7 @@
 //! One run of `runc exec`, with a limit for runc and another for the process that it starts.
 //!
-//! A busy machine takes seconds until the process runs; that says nothing of the container. runc writes
-//! the process's number into a file when it does, and its time counts from then on.
+//! A busy host can take seconds to start the process, which must not count against the container.
+//! The process's timeout starts when runc writes the pid file.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -16,11 +16,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::host::{child, process};
 
-/// How often it is looked whether the process runs, and whether runc has gone where the kernel does
-/// not tell (before 5.3).
+/// Polling interval for the pid file, and for runc's exit on kernels without pidfd (before 5.3).
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// How long it may take.
+/// Timeouts of one run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     /// Until the process runs.
@@ -29,10 +28,10 @@ pub(super) struct Limits {
     pub(super) process: Duration,
 }
 
-/// How it went.
+/// The outcome of a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Run {
-    /// runc has ended, as it does when the process has or cannot be started.
+    /// runc exited, because the process exited or could not be started.
     Ended {
         status: ExitStatus,
         /// The first bytes of each stream, standard output first.
@@ -40,12 +39,12 @@ pub(super) enum Run {
     },
     /// The process took too long.
     Late,
-    /// runc did.
+    /// runc timed out before starting the process.
     NotStarted,
 }
 
-/// Runs `command` until it ends or its time is up; then it is killed with its group. `turn` is held
-/// until `pid_file` is there.
+/// Runs `command` until it exits, or kills its process group on timeout. Holds the permit `turn`
+/// until `pid_file` exists.
 pub(super) fn run<T>(
     command: &mut Command,
     pid_file: &Path,
@@ -75,7 +74,7 @@ fn follow<T>(
     let mut turn = Some(turn);
     let mut until = Instant::now() + limits.start;
     loop {
-        // Looked at first: what was written before its end is in the pipes now.
+        // Check for exit first, so that all earlier output is already in the pipes.
         let status = child.try_wait()?;
         out.take(keep)?;
         err.take(keep)?;
@@ -91,7 +90,7 @@ fn follow<T>(
             return Ok(if turn.is_some() { Run::NotStarted } else { Run::Late });
         }
         let looks = turn.is_some() || end.is_none();
-        // Rounded up, or the last millisecond would be a busy one.
+        // Round up to avoid spinning during the last millisecond.
         let pause = if looks { LOOK_EVERY } else { left + Duration::from_millis(1) };
         let pipes = [&out.pipe, &err.pipe].into_iter().flatten().map(AsFd::as_fd);
         let all = end.iter().map(AsFd::as_fd).chain(pipes);
@@ -103,9 +102,9 @@ fn follow<T>(
     }
 }
 
-/// What comes out of a stream.
+/// Captured output of one stream.
 struct Heard {
-    /// None after its end.
+    /// `None` after EOF.
     pipe: Option<File>,
     bytes: Vec<u8>,
 }
@@ -119,7 +118,7 @@ impl Heard {
         Ok(Self { pipe, bytes: Vec::new() })
     }
 
-    /// Reads a piece of what is there, and keeps it up to `keep` bytes in all.
+    /// Reads one chunk, retaining at most `keep` bytes in total.
     fn take(&mut self, keep: usize) -> io::Result<()> {
         let Some(pipe) = &mut self.pipe else { return Ok(()) };
         let mut piece = [0; 4096];
@@ -145,7 +144,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
     const SHORT: Duration = Duration::from_millis(300);
 
-    /// Runs a script that writes its file `$0` when its process runs, with a turn that it may hold.
+    /// Runs a script that writes the pid file `$0`, using `turn` as the start permit.
     fn script(
         name: &str,
         script: &str,
@@ -165,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_process_has_its_time_from_its_start() {
+    fn timeout_counts_from_process_start() {
         let turn = Mutex::new(());
         let slow = "sleep 1; echo > $0; echo out; echo err >&2; exit 3";
         let run = script("slow", slow, LONG, Duration::from_millis(900), &turn);
@@ -174,19 +173,20 @@ mod tests {
         let late = script("late", "echo > $0; sleep 1000", LONG, SHORT, &turn);
         assert_eq!(late, Run::Late);
         assert_eq!(script("never", "sleep 1000", SHORT, LONG, &turn), Run::NotStarted);
-        // What it prints on and on keeps nobody.
+        // Endless output does not prevent the timeout.
         assert_eq!(script("loud", "echo > $0; yes", LONG, SHORT, &turn), Run::Late);
     }
 
     #[test]
-    fn its_turn_is_over_when_the_process_runs() {
+    fn permit_is_released_when_the_process_starts() {
         let turn = Mutex::new(());
         std::thread::scope(|scope| {
             let first = scope.spawn(|| {
                 let waits = "echo > $0; while [ -e $0 ]; do sleep 0.05; done";
                 script("first", waits, LONG, LONG, &turn)
             });
-            // The second one runs while the first still does, and ends it.
+            // The permit becomes free while the script still runs. Removing the file ends the
+            // script.
             let file = std::env::temp_dir().join(format!("skep-run-first-{}", std::process::id()));
             let until = Instant::now() + LONG;
             while !file.exists() || matches!(turn.try_lock(), Err(TryLockError::WouldBlock)) {

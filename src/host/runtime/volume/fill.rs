@@ -1,11 +1,11 @@
-//! Filling an empty volume with what an image has at its target.
+//! Populates an empty volume with the image's content at the mount target.
 //!
-//! The copy is made aside, under a name that the next daemon clears. Once it is whole and durable it
-//! is called `filled` and lies in the volume's folder, and what is in it moves into the data; where
-//! that was cut short, whoever uses the volume next goes on with it. So nothing is ever removed from
-//! the data, which others may have mounted and written to by then.
+//! The content is copied to a temporary directory. Once complete and synced, it is renamed to
+//! `filled` in the volume's directory, and its entries are moved into the data directory. The
+//! volume's next user resumes an interrupted move. Nothing is ever deleted from the data directory,
+//! which other containers may already be writing to.
 //!
-//! One task at a time fills a volume, and holds up no other volume.
+//! The lock is per volume, so a fill does not block other volumes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -49,7 +49,7 @@ impl Volumes {
             return source.copy_owner(&data);
         }
         if device(&data)? != device(&folder)? {
-            // The user has mounted a disk there; nothing can be moved to it.
+            // The user mounted a disk there, so rename would not work.
             return copy(&source, &data);
         }
         let (aside, filled) = (self.aside(), folder.join(FILLED));
@@ -80,7 +80,7 @@ fn fill_mount(point: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeE
     copy(&source, point)
 }
 
-/// Ends a fill that was cut short when its copy was whole.
+/// Resumes a fill that was interrupted after its copy was complete.
 pub(super) fn finish(folder: &Path) -> Result<(), RuntimeError> {
     if !folder.join(FILLED).exists() {
         return Ok(());
@@ -108,8 +108,8 @@ fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
     copyup::sync(to)
 }
 
-/// Moves a whole copy into the data. What is there under the same name stays. Durable: otherwise a
-/// power cut could leave what the container wrote, and not what it was given.
+/// Moves a complete copy into the data directory without overwriting entries. Syncs, or a power cut
+/// could preserve the container's writes but lose the initial content.
 fn move_in(folder: &Path) -> Result<(), RuntimeError> {
     let (filled, data) = (folder.join(FILLED), folder.join(DATA));
     copyup::copy_owner(&filled, &data)?;
@@ -151,9 +151,9 @@ mod tests {
     }
 
     #[test]
-    fn a_fill_that_fails_takes_nothing_from_who_writes_after_it() {
+    fn failed_fill_does_not_affect_later_writes() {
         let (base, volumes, image) = world("fails");
-        // Its path is as long as one may be, and that of its copy is longer.
+        // The source path is just within PATH_MAX, so the longer destination path fails.
         let below = 4_000 - base.join("i/data").as_os_str().len();
         let deep = base.join("i/data").join("d/".repeat(below / 2));
         fs::create_dir_all(&deep).unwrap();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_was_cut_short_goes_on_before_anybody_gets_the_volume() {
+    fn interrupted_move_resumes_before_next_use() {
         let (base, volumes, image) = world("moves");
         let folder = volumes.root.join("vol");
         fs::create_dir(folder.join(FILLED)).unwrap();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_being_filled_holds_up_no_other() {
+    fn fill_does_not_block_other_volumes() {
         let (base, volumes, image) = world("other");
         let filling = lock(&volumes.root.join("vol")).unwrap();
         volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
