@@ -1,4 +1,4 @@
-//! One request as handlers see it, whoever parsed it.
+//! An HTTP request as API handlers see it, independent of the parser.
 
 use std::io::Read;
 
@@ -8,20 +8,17 @@ use super::errors::ApiError;
 use super::query::{Query, decode};
 use super::version::{API_VERSION, ApiVersion, split};
 
-/// Bytes of a JSON body that are read at most; the front lets no more in.
+/// Maximum size of a JSON body. The HTTP front end enforces the same limit.
 const JSON_BYTES_MAX: u64 = 4 << 20;
 
-/// A request.
 pub struct Call<'a> {
-    /// Method, as sent.
     pub method: String,
-    /// Version of the API that the client speaks.
+    /// API version that the client requested.
     pub version: ApiVersion,
-    /// Decoded, without the version.
+    /// Percent-decoded path, without the version prefix.
     pub path: String,
-    /// Parameters.
     pub query: Query,
-    /// Number of the client's connection in the front.
+    /// ID that the HTTP front end assigned to the client's connection.
     pub connection: u64,
     headers: Vec<(String, String)>,
     body: &'a mut dyn Read,
@@ -34,7 +31,7 @@ impl<'a> Call<'a> {
         self.header("User-Agent").starts_with("skep/")
     }
 
-    /// A request whose target is not known yet.
+    /// Creates a request without a target. Call [`set_target`](Self::set_target) next.
     pub fn new(method: String, headers: Vec<(String, String)>, body: &'a mut dyn Read) -> Self {
         Self {
             method,
@@ -50,7 +47,7 @@ impl<'a> Call<'a> {
     /// Parses path and query.
     ///
     /// # Errors
-    /// When the version is not spoken or the coding is broken.
+    /// If the API version is unsupported or the percent-encoding is invalid.
     pub fn set_target(&mut self, target: &str) -> Result<(), ApiError> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let (version, path) = split(path)?;
@@ -67,7 +64,7 @@ impl<'a> Call<'a> {
         found.map_or("", |(_, value)| value)
     }
 
-    /// The body, to be read in pieces.
+    /// The body as a stream.
     pub fn body(&mut self) -> &mut dyn Read {
         self.body
     }
@@ -75,16 +72,13 @@ impl<'a> Call<'a> {
     /// The body as JSON; the default when there is none.
     ///
     /// # Errors
-    /// With Docker's text when it is not JSON of that shape.
+    /// With Docker's message if the body does not deserialize into `T`.
     pub fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         decode_json(&self.json_bytes()?)
     }
 
     /// As [`json`](Self::json), for a body with a secret or a password. The decoder's own errors quote
     /// values, so only their position is reported.
-    ///
-    /// # Errors
-    /// When it is not JSON of that shape.
     pub fn confidential_json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         serde_json::from_slice(&self.json_bytes()?).map_err(|error| {
             let what = if error.is_data() { "a value of the wrong type" } else { "syntax error" };
@@ -126,7 +120,7 @@ impl<'a> Call<'a> {
 /// Decodes a request body.
 ///
 /// # Errors
-/// With Docker's text when it is not JSON of that shape.
+/// With Docker's message if the body does not deserialize into `T`.
 pub fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let mut values = serde_json::Deserializer::from_slice(bytes);
     let value =
@@ -153,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_that_are_no_json_get_dockers_words() {
+    fn invalid_json_bodies_get_dockers_messages() {
         let json = "application/json";
         assert_eq!(parse(json, r#"{"Name":"x"}"#).unwrap().name, "x");
         assert_eq!(parse("application/json; charset=utf-8", "{}"), Ok(VolumeCreate::default()));

@@ -1,12 +1,12 @@
-//! The keys with which a user leaves a process that goes on (`ctrl-p,ctrl-q`): read in Docker's form,
-//! and looked for in what is typed. Pure.
+//! Parses Docker's detach key sequences (`ctrl-p,ctrl-q`) and detects them in terminal input. No
+//! I/O.
 
 use super::errors::ApiError;
 
-/// Where nothing else is asked for: ctrl-p, ctrl-q.
+/// ctrl-p, ctrl-q.
 const DEFAULT: [u8; 2] = [16, 17];
 
-/// Keys, and how many of them were typed last.
+/// A detach sequence and how many of its keys have matched so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DetachKeys {
     keys: Vec<u8>,
@@ -14,7 +14,7 @@ pub(crate) struct DetachKeys {
 }
 
 impl DetachKeys {
-    /// From `a,ctrl-b`; the default ones where it is empty.
+    /// Parses a list such as `a,ctrl-b`. An empty string selects the default.
     pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
         if text.is_empty() {
             return Ok(Self { keys: DEFAULT.into(), typed: 0 });
@@ -35,8 +35,8 @@ impl DetachKeys {
         Ok(Self { keys, typed: 0 })
     }
 
-    /// What the process is to get of what was typed, and whether the keys were among it: what is
-    /// typed behind them is lost. Keys that may become the whole sequence are held back.
+    /// Scans input. Returns the bytes to forward to the process and whether the sequence was found.
+    /// Input after the sequence is discarded, and a partial match is held back.
     pub(crate) fn look(&mut self, bytes: &[u8]) -> (Vec<u8>, bool) {
         let mut out = Vec::with_capacity(bytes.len());
         for byte in bytes {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_as_docker_reads_them() {
+    fn parses_dockers_key_syntax() {
         let keys = |text: &str| DetachKeys::parse(text).map(|keys| keys.keys);
         assert_eq!(keys(""), Ok(vec![16, 17]));
         assert_eq!(keys("ctrl-a,b,ctrl-@,ctrl-["), Ok(vec![1, b'b', 0, 27]));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_wherever_the_pieces_end() {
+    fn sequence_is_detected_across_chunk_boundaries() {
         let mut keys = DetachKeys::parse("").expect("the default");
         assert_eq!(keys.look(b"ab\x10"), (b"ab".to_vec(), false), "held back");
         assert_eq!(keys.look(b"c"), (b"\x10c".to_vec(), false), "they were others");

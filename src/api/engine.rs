@@ -1,4 +1,4 @@
-//! What the API needs of the daemon: the seam at which tests put a twin.
+//! The interface between the API and the daemon. Tests substitute a fake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use crate::model::peer::{AskedExec, AskedLogs};
 use crate::model::task::Task;
 use crate::model::unlock_key::UnlockKey;
 
-/// The daemon, as far as the API asks it. Every call may block, for as long as its own deadline.
+/// The daemon operations that the API uses. Each call may block until its own timeout.
 pub trait Engine: Send + Sync {
-    /// Asks the manager to change something.
+    /// Sends a write command to the manager.
     ///
     /// # Errors
-    /// With the manager's reason, or because there is none.
+    /// If the manager rejects the command or no manager is available.
     fn command(&self, command: Command) -> Result<Reply, Failure>;
 
-    /// The cluster's objects as of now.
+    /// A current snapshot of the cluster's objects.
     ///
     /// # Errors
     /// As [`command`](Self::command).
@@ -50,70 +50,70 @@ pub trait Engine: Send + Sync {
     /// Whether this node is in a swarm.
     fn swarm(&self) -> SwarmState;
 
-    /// Makes a cluster of this one node.
+    /// Bootstraps a single-node cluster.
     ///
     /// # Errors
-    /// When it is in one already, or the addresses cannot be used.
+    /// If the node is already in a cluster, or the addresses are unusable.
     fn init(&self, request: InitRequest) -> Result<NodeId, Failure>;
 
-    /// Becomes a node of a cluster.
+    /// Joins a cluster.
     ///
     /// # Errors
-    /// When it is in one already, or no manager lets it join.
+    /// If the node is already in a cluster, or no manager admits it.
     fn join(&self, request: JoinRequest) -> Result<Role, Failure>;
 
-    /// What machines need to join.
+    /// The join tokens and the root CA certificate.
     ///
     /// # Errors
-    /// When this node is no manager.
+    /// If this node is not a manager.
     fn tokens(&self) -> Result<Tokens, Failure>;
 
-    /// Changes tokens, or what certificates hang on.
+    /// Rotates join tokens or changes the CA settings.
     ///
     /// # Errors
-    /// As [`command`](Self::command), or for a life of certificates that is too short.
+    /// As [`command`](Self::command), or if the certificate lifetime is too short.
     fn change_trust(&self, change: TrustChange) -> Result<(), Failure>;
 
-    /// The key that unlocks managers, where they need one.
+    /// The managers' unlock key, if autolock is on.
     ///
     /// # Errors
     /// As [`tokens`](Self::tokens).
     fn unlock_key(&self) -> Result<Option<UnlockKey>, Failure>;
 
-    /// Changes whether managers need a key, or which one.
+    /// Turns autolock on or off, or rotates the unlock key.
     ///
     /// # Errors
-    /// As [`command`](Self::command), or because there is no key to be replaced.
+    /// As [`command`](Self::command), or if there is no key to rotate.
     fn change_lock(&self, change: LockChange) -> Result<(), Failure>;
 
     /// Unlocks this manager.
     ///
     /// # Errors
-    /// When it is not locked, or with another key.
+    /// If the manager is not locked, or the key is wrong.
     fn unlock(&self, key: UnlockKey) -> Result<(), Failure>;
 
     /// Leaves the cluster.
     ///
     /// # Errors
-    /// When it is in none, or is the last manager and `force` is false.
+    /// If the node is not in a cluster, or is the last manager and `force` is false.
     fn leave(&self, force: bool) -> Result<(), Failure>;
 
-    /// Stops what runs here, because the machine goes down.
+    /// Stops this node's tasks because the host is shutting down.
     ///
     /// # Errors
-    /// When the daemon stops already.
+    /// If the daemon is already stopping.
     fn go_down(&self) -> Result<(), Failure>;
 
-    /// Facts about this machine and this daemon.
+    /// Information about this host and daemon.
     fn facts(&self) -> &Facts;
 
-    /// What is wrong with this node as of now.
+    /// Current warnings about this node.
     fn warnings(&self) -> Vec<String>;
 
-    /// What this node's proxy has counted; `None` where nothing needs one.
+    /// The counters of this node's proxy; `None` if no proxy is needed.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the proxy does not respond.
     fn counters(&self) -> Result<Option<DataplaneStats>, Failure>;
 
     /// The images of this node.
@@ -122,7 +122,7 @@ pub trait Engine: Send + Sync {
     /// The images that tasks of this node need.
     ///
     /// # Errors
-    /// When that cannot be told: no image may be removed then.
+    /// If usage cannot be determined. No image may be removed in that case.
     fn images_in_use(&self) -> Result<InUse, Failure>;
 
     /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
@@ -132,15 +132,9 @@ pub trait Engine: Send + Sync {
     }
 
     /// The volumes of this node.
-    ///
-    /// # Errors
-    /// When they cannot be listed.
     fn volumes(&self) -> Result<Vec<Volume>, ApiError>;
 
-    /// The names of those that no task of this node uses.
-    ///
-    /// # Errors
-    /// When that cannot be told.
+    /// Names of the volumes that no task on this node uses.
     fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError>;
 
     /// On a worker: asks a manager which of these volumes services refer to.
@@ -149,10 +143,10 @@ pub trait Engine: Send + Sync {
     /// When no manager responds, or it runs an older release.
     fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure>;
 
-    /// Makes a volume, or finds the one that has the name.
+    /// Creates a volume, or returns the existing one with that name.
     ///
     /// # Errors
-    /// When the name or the driver options are invalid, or the disk refuses.
+    /// If the name or the driver options are invalid, or on an I/O error.
     fn volume_create(
         &self,
         name: &str,
@@ -160,40 +154,28 @@ pub trait Engine: Send + Sync {
         options: &Labels,
     ) -> Result<Volume, ApiError>;
 
-    /// Removes a volume, and returns the bytes that its files took.
+    /// Removes a volume and returns the number of bytes freed.
     ///
     /// # Errors
-    /// When it is in use, or the disk refuses.
+    /// If the volume is in use, or on an I/O error.
     fn volume_remove(&self, name: &str) -> Result<u64, ApiError>;
 
     /// Opens the logs of tasks of one node.
-    ///
-    /// # Errors
-    /// When they cannot be read.
     fn logs(&self, node: NodeId, asked: AskedLogs) -> Result<Box<dyn LogSource>, ApiError>;
 
-    /// Runs a process in a container of a node. Never waits.
+    /// Starts an exec in a container on `node`. Does not block.
     fn exec(&self, node: NodeId, asked: AskedExec) -> ExecLine;
 
-    /// Where a worker is reached, and where it finds managers.
-    ///
-    /// # Errors
-    /// When that cannot be read.
+    /// A worker's own address and the addresses of its managers.
     fn whereabouts(&self) -> Result<Whereabouts, Failure>;
 
-    /// The tasks that this node has, which a worker knows too. How far they are it does not say.
-    ///
-    /// # Errors
-    /// When their records cannot be read.
+    /// The tasks recorded on this node, without their status. Also works on a worker.
     fn own_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError>;
 }
 
 /// The logs of one node's tasks, line by line, the oldest first.
 pub trait LogSource: Send {
     /// The next line; with `follow` waits up to `wait` for one.
-    ///
-    /// # Errors
-    /// When it cannot be read.
     fn next(&mut self, wait: Duration) -> Result<LinesNext, ApiError>;
 }
 

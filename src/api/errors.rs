@@ -1,46 +1,45 @@
-//! The one table from what went wrong to Docker's status codes.
+//! Maps internal errors to Docker's HTTP status codes and messages.
 
 use crate::base::chain;
 use crate::daemon::handle::{CommandError, Failure};
 use crate::daemon::logs::LogsError;
 use crate::daemon::shown::{ErrorKind, ImageError, RuntimeError};
 
-/// An answer that is not a success.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
     /// HTTP status.
     pub status: u16,
-    /// For the user, Docker's words where Docker has some.
+    /// Message for the user. Matches Docker's where Docker has one.
     pub message: String,
 }
 
 impl ApiError {
-    /// With any status.
     #[must_use]
     pub fn new(status: u16, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }
 
-    /// 400: what was sent cannot be used.
+    /// 400: the request is invalid.
     #[must_use]
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(400, message)
     }
 
-    /// 404: there is no such thing.
+    /// 404: the object does not exist.
     #[must_use]
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(404, message)
     }
 
-    /// 501: Docker has it, this program does not.
+    /// 501: a Docker feature that skep does not implement.
     #[must_use]
     pub fn unimplemented(what: &str) -> Self {
         Self::new(501, format!("not implemented: {what}"))
     }
 
-    /// 404 for a path that nobody knows.
+    /// 404 for an unknown path.
     #[must_use]
     pub fn page_not_found() -> Self {
         Self::not_found("page not found")
@@ -76,7 +75,7 @@ impl From<Failure> for ApiError {
 impl From<ImageError> for ApiError {
     fn from(error: ImageError) -> Self {
         let status = match error.kind() {
-            // Docker does not tell whether a repository is missing or only not shown.
+            // Docker does not distinguish a missing repository from denied access.
             ErrorKind::NotFound | ErrorKind::Denied => 404,
             ErrorKind::Conflict => 409,
             ErrorKind::Invalid => 400,
@@ -114,7 +113,7 @@ impl From<LogsError> for ApiError {
     }
 }
 
-/// Swarm's refusals, with the prefix that Docker's users see before them.
+/// Converts a rejected command, adding the gRPC error prefix that Docker prints.
 fn refused(error: &CommandError) -> ApiError {
     let (status, code) = match error {
         CommandError::NotFound(_) => (404, Some("NotFound")),

@@ -1,5 +1,5 @@
-//! Processes in containers that clients of this daemon have asked for: what is to run, then whether
-//! it does, then how it ended. As in Docker they are known until the daemon ends.
+//! The exec instances created through this daemon: their command, state and exit code. As in
+//! Docker, they are kept until the daemon exits.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,17 +14,16 @@ use crate::daemon::execs::ExecLine;
 use crate::model::engine::exec as json;
 use crate::model::peer::{AskedExec, ExecFailure, ExecWord, Window};
 
-/// Processes that are known. Beyond that the oldest that does not run is forgotten; when all run, no
-/// more are made.
+/// Maximum number of exec instances. At the limit, the oldest one that is not running is evicted;
+/// if all are running, creation fails.
 const EXECS_MAX: usize = 256;
 
-/// All of them, the oldest first.
+/// All exec instances, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Execs {
     known: Mutex<VecDeque<Exec>>,
 }
 
-/// One process.
 #[derive(Debug)]
 pub(crate) struct Exec {
     id: String,
@@ -35,7 +34,7 @@ pub(crate) struct Exec {
     stage: Stage,
 }
 
-/// What of its output its client wants.
+/// The output streams that the client attached to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Streams {
     pub(crate) stdout: bool,
@@ -45,20 +44,20 @@ pub(crate) struct Streams {
 #[derive(Debug)]
 enum Stage {
     Made,
-    /// Its client is there.
+    /// Running with a client attached.
     Runs {
         control: WeakSender<ExecWord>,
     },
-    /// It goes on without one; its last word may have come.
+    /// Detached. The exit message may already be queued in `said`.
     Kept {
         control: Sender<ExecWord>,
         said: Receiver<ExecWord>,
     },
-    /// It has ended; with what status, if that is known.
+    /// Exited, with the exit code if known.
     Ended(Option<i32>),
 }
 
-/// A process that begins.
+/// A newly started exec.
 pub(crate) struct Begun {
     pub(crate) line: ExecLine,
     pub(crate) tty: bool,
@@ -67,7 +66,7 @@ pub(crate) struct Begun {
     pub(crate) keys: DetachKeys,
 }
 
-/// Lines and characters from Docker's pair; none when it is empty or zero.
+/// Parses Docker's `[rows, columns]` pair; `None` if it is empty or zero.
 pub(crate) fn window(size: &[u16]) -> Option<Window> {
     match size {
         [rows, cols] if *rows > 0 && *cols > 0 => Some(Window { rows: *rows, cols: *cols }),
@@ -84,7 +83,7 @@ impl Execs {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers what is to run on `node`; its id.
+    /// Registers an exec to run on `node` and returns its ID.
     pub(crate) fn add(
         &self,
         node: NodeId,
@@ -115,7 +114,7 @@ impl Execs {
         Ok(id)
     }
 
-    /// Begins to run one. Never waits.
+    /// Starts an exec. Does not block.
     pub(crate) fn begin(
         &self,
         id: &str,
@@ -141,12 +140,12 @@ impl Execs {
         Ok(Begun { line, tty, stdin, streams: exec.streams, keys })
     }
 
-    /// It has ended, or nobody knows any more.
+    /// Records that an exec exited, or that its state was lost.
     pub(crate) fn ended(&self, id: &str, status: Option<i32>) {
         self.set(id, Stage::Ended(status));
     }
 
-    /// It goes on without its client.
+    /// Records that an exec continues detached.
     pub(crate) fn kept(&self, id: &str, control: Sender<ExecWord>, said: Receiver<ExecWord>) {
         self.set(id, Stage::Kept { control, said });
     }
@@ -157,7 +156,7 @@ impl Execs {
         }
     }
 
-    /// Tells its terminal how large it is.
+    /// Resizes an exec's terminal.
     pub(crate) fn resize(&self, id: &str, rows: u16, cols: u16) -> Result<(), ApiError> {
         let known = self.known();
         let exec = known.iter().find(|exec| exec.id == id).ok_or_else(|| missing(id))?;
@@ -175,7 +174,6 @@ impl Execs {
         Ok(())
     }
 
-    /// How one is.
     pub(crate) fn inspect(&self, id: &str) -> Result<json::ExecInspect, ApiError> {
         let mut known = self.known();
         let exec = known.iter_mut().find(|exec| exec.id == id).ok_or_else(|| missing(id))?;
@@ -204,10 +202,10 @@ impl Execs {
 }
 
 impl Exec {
-    /// Finds out whether one that ran has ended.
+    /// Updates the stage if the process has exited.
     fn look(&mut self) {
         let status = match &self.stage {
-            // Its client's connection ended before there was anything to tell.
+            // The client's connection closed before an exit code arrived.
             Stage::Runs { control } if control.upgrade().is_none() => None,
             Stage::Kept { said, .. } => match last_word(said) {
                 Some(status) => status,
@@ -219,12 +217,12 @@ impl Exec {
     }
 }
 
-/// How one that was kept has ended, as far as that is known; nothing while it runs.
+/// Polls a detached exec: `None` while it runs, otherwise its exit code, if known.
 fn last_word(said: &Receiver<ExecWord>) -> Option<Option<i32>> {
     loop {
         return match said.try_recv() {
             Ok(ExecWord::Exited(status)) => Some(Some(status)),
-            // The way to its node broke: it may run or not.
+            // The connection to the node broke, so the process may still be running.
             Ok(ExecWord::Failed(ExecFailure::Node(_))) | Err(TryRecvError::Closed) => Some(None),
             Ok(ExecWord::Failed(why)) => Some(Some(why.exit_code())),
             Ok(_) => continue,
@@ -238,7 +236,7 @@ mod tests {
     use super::*;
     use crate::base::id::TaskId;
 
-    /// How one at this stage is shown: whether it runs, and its status.
+    /// Returns `(running, exit code)` as inspect reports them for `stage`.
     fn shown(stage: Stage) -> (bool, Option<i32>) {
         let asked = AskedExec {
             task: TaskId::new(1),
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn one_runs_as_long_as_somebody_holds_its_line() {
+    fn attached_exec_runs_while_its_control_channel_is_held() {
         let (control, _controls) = async_channel::bounded(1);
         assert_eq!(shown(Stage::Runs { control: control.downgrade() }), (true, None));
         let gone = control.downgrade();
@@ -269,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_kept_ends_with_its_last_word() {
+    fn detached_exec_ends_with_its_final_message() {
         let kept = |word| {
             let (control, _controls) = async_channel::bounded(1);
             let (says, said) = async_channel::bounded(2);

@@ -1,23 +1,22 @@
-//! Finding an object by what a user typed: its id, its name, or a beginning of its id.
+//! Resolves user input to an object by ID, name or ID prefix.
 
 use super::errors::ApiError;
 
-/// One object as a candidate.
+/// An object that the input may match.
 #[derive(Clone, Debug)]
 pub struct Candidate<'a, T> {
-    /// Its whole id.
+    /// The full ID.
     pub id: String,
-    /// Its name.
     pub name: String,
-    /// The object.
     pub object: &'a T,
 }
 
-/// The object that `typed` means: by whole id, else by whole name, else by the beginning of an id
-/// that no other shares. `kind` is for messages.
+/// Resolves `typed` by full ID, then by exact name, then by unique ID prefix. `kind` is used in
+/// error messages.
 ///
 /// # Errors
-/// With Docker's text when there is none, or more than one; then also which.
+/// With Docker's message if nothing matches or the input is ambiguous. The latter lists the
+/// matches.
 pub fn find<'a, T>(
     kind: &str,
     typed: &str,
@@ -68,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn id_then_name_then_beginning() {
+    fn resolves_by_id_then_name_then_id_prefix() {
         let objects = [("abc1", "web"), ("abd2", "abc"), ("x", "dup"), ("y", "dup")];
         let candidates = || {
             objects.iter().map(|object| Candidate {

@@ -1,10 +1,12 @@
-//! The Docker Engine API on a unix socket: `front` takes connections, `server` requests, `router`
-//! finds what is asked for, `handlers` ask the daemon, `convert` goes between its types and JSON.
+//! The Docker Engine API on a Unix socket. `front` accepts connections, `server` runs requests,
+//! `router` maps them to routes, `handlers` call the daemon, and `convert` translates between model
+//! types and JSON.
 //!
-//! Nothing here decides: what a request means for the cluster is the manager's business, behind
-//! [`engine::Engine`]. Only `server` knows tiny_http, so it can be replaced in one file.
+//! This module makes no cluster decisions; the manager does, behind [`engine::Engine`]. Only
+//! `server` depends on tiny_http, so it can be replaced in one file.
 //!
-//! **Threads.** One for the front; tiny_http's own; at most [`server::WORKERS_MAX`] that answer.
+//! **Threads.** One for the front end, tiny_http's own, and at most [`server::WORKERS_MAX`] handler
+//! threads.
 
 pub mod call;
 pub mod convert;
@@ -39,14 +41,13 @@ use front::{Clients, Limits};
 /// The group whose members may use the public socket, where it exists.
 pub const SOCKET_GROUP: &str = "skep";
 
-/// Where the API is served and what clients may cost.
+/// Socket paths and client limits.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The public socket.
     pub socket: PathBuf,
-    /// The socket between the front and the server behind it, in a folder that only root sees.
+    /// The socket between the front end and the upstream server, in a root-only directory.
     pub internal: PathBuf,
-    /// What clients may cost.
     pub limits: Limits,
 }
 
@@ -63,28 +64,24 @@ pub(crate) struct Api {
 /// Why the API could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The public socket.
+    /// Binding the public socket failed.
     #[error("listening for API clients at {path}")]
     Listen {
-        /// Where.
         path: PathBuf,
-        /// What the kernel said.
         source: io::Error,
     },
-    /// The socket behind the front.
+    /// Setting up the internal socket failed.
     #[error("setting up the API server at {path}")]
     Internal {
-        /// Where.
         path: PathBuf,
-        /// What the kernel said.
         source: io::Error,
     },
-    /// No thread.
+    /// Spawning a thread failed.
     #[error("starting a thread of the API")]
     Thread(#[source] io::Error),
 }
 
-/// The API at work. Dropped, it goes on; [`Running::stop`] ends it.
+/// Handle to the running API. Dropping it does not stop the API; call [`Running::stop`].
 #[derive(Debug)]
 pub struct Running {
     stop: async_channel::Sender<()>,
@@ -96,7 +93,7 @@ pub struct Running {
 /// Serves the API.
 ///
 /// # Errors
-/// When one of the sockets or threads cannot be had.
+/// If a socket cannot be bound or a thread cannot be spawned.
 pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<Running, StartError> {
     let api = Arc::new(Api {
         engine,
@@ -129,8 +126,9 @@ fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle
 }
 
 impl Running {
-    /// Takes no more requests, ends streams and waits for the front. What a handler still does, a
-    /// pull from a dead registry perhaps, goes on in its own thread and holds up nobody.
+    /// Stops accepting requests, ends streams and joins the front end. A handler that is still
+    /// busy, such as a pull from a dead registry, continues on its own thread and does not delay
+    /// shutdown.
     pub fn stop(self) {
         self.api.stopping.store(true, Ordering::Release);
         self.stop.close();

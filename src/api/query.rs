@@ -1,13 +1,14 @@
-//! Paths and queries: percent coding, parameters, Docker's booleans and filters. Pure.
+//! Parses URL paths and queries: percent-encoding, parameters, and Docker's booleans and filters.
+//! No I/O.
 
 use std::collections::BTreeMap;
 
 use super::errors::ApiError;
 
-/// Most parameters that are looked at.
+/// Maximum number of query parameters.
 const PARAMETERS_MAX: usize = 64;
 
-/// A parsed query; of a name given twice the first counts.
+/// A parsed query. If a name is repeated, the first value wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query {
     pairs: Vec<(String, String)>,
@@ -17,7 +18,7 @@ impl Query {
     /// Parses what follows the `?`.
     ///
     /// # Errors
-    /// When the percent coding is broken, is not UTF-8, or there are too many parameters.
+    /// If the percent-encoding is invalid or not UTF-8, or there are too many parameters.
     pub fn parse(text: &str) -> Result<Self, ApiError> {
         let mut pairs = Vec::new();
         for part in text.split('&').filter(|part| !part.is_empty()) {
@@ -36,23 +37,23 @@ impl Query {
         self.pairs.iter().find(|(n, _)| n == name).map_or("", |(_, value)| value)
     }
 
-    /// Docker's booleans: anything but nothing, `0`, `no`, `false` and `none` is true.
+    /// Docker's booleans: every value except empty, `0`, `no`, `false` and `none` is true.
     #[must_use]
     pub fn flag(&self, name: &str) -> bool {
         let value = self.text(name).trim().to_ascii_lowercase();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
-    /// The filters, of which only those of `known` are accepted.
+    /// Parses the `filters` parameter, accepting only the names in `known`.
     ///
     /// # Errors
-    /// When they are no JSON of filters, or one is not known.
+    /// If the JSON is invalid or a filter is unknown.
     pub fn filters(&self, known: &[&str]) -> Result<Filters, ApiError> {
         Filters::parse(self.text("filters"), known)
     }
 }
 
-/// Turns `%41` into `A`, and in queries `+` into a blank.
+/// Percent-decodes `text`. With `plus`, also decodes `+` as a space.
 ///
 /// # Errors
 /// When a `%` is not followed by two hexadecimal digits, or the result is not UTF-8.
@@ -74,7 +75,7 @@ pub fn decode(text: &str, plus: bool) -> Result<String, ApiError> {
     String::from_utf8(out).map_err(|_not_utf8| bad())
 }
 
-/// Filters of a list; a value matches any of one name, and all names must match.
+/// List filters. Values of one filter are ORed; different filters are ANDed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filters {
     values: BTreeMap<String, Vec<String>>,
@@ -122,20 +123,20 @@ impl Filters {
         values.is_empty() || values.iter().map(String::as_str).any(matches)
     }
 
-    /// As [`any`](Self::any), where a value is compared as it is.
+    /// Like [`any`](Self::any), with an exact match.
     #[must_use]
     pub fn exact(&self, name: &str, value: &str) -> bool {
         self.any(name, |wanted| wanted == value)
     }
 
-    /// As [`any`](Self::any), where a value is a beginning.
+    /// Like [`any`](Self::any), with a prefix match.
     #[must_use]
     pub fn prefix(&self, name: &str, value: &str) -> bool {
         self.any(name, |wanted| value.starts_with(wanted))
     }
 
-    /// As [`any`](Self::any), where a value is a part of the name. Docker takes regular expressions; of these
-    /// `^` in front and `$` at the end are known.
+    /// Like [`any`](Self::any), with a substring match. Docker accepts regular expressions; only a
+    /// leading `^` and a trailing `$` are supported here.
     #[must_use]
     pub fn pattern(&self, name: &str, value: &str) -> bool {
         self.any(name, |wanted| {
@@ -162,7 +163,7 @@ impl Filters {
     /// Docker's boolean filters: `None` when it is not given.
     ///
     /// # Errors
-    /// With Docker's text when the value is no boolean.
+    /// With Docker's message if the value is not a boolean.
     pub fn boolean(&self, name: &str) -> Result<Option<bool>, ApiError> {
         let mut found = None;
         for value in self.values(name) {
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_may_say_where_a_name_begins_and_ends() {
+    fn pattern_supports_start_and_end_anchors() {
         for (pattern, matching) in [
             ("front", &["front", "front2", "my-front"][..]),
             ("^front", &["front", "front2"]),
@@ -230,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_breaks_it(text in ".{0,200}") {
+        fn arbitrary_input_does_not_panic(text in ".{0,200}") {
             if let Ok(query) = Query::parse(&text) {
                 prop_assert!(query.filters(&[]).is_err() || query.text("filters").len() < 3);
             }

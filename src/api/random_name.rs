@@ -1,4 +1,4 @@
-//! A name for a service that was made without one, as Docker's daemon gives: two words.
+//! Generates a two-word name for a service created without one, as Docker's daemon does.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,7 @@ mod tests {
     use crate::model::name::Name;
 
     #[test]
-    fn names_are_legal_and_free() {
+    fn names_are_valid_and_unused() {
         let first = pick(7, &BTreeSet::new());
         assert!(Name::new(&first).is_ok());
         let second = pick(7, &[first.as_str()].into());

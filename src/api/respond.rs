@@ -1,4 +1,4 @@
-//! What an answer looks like on the wire: the headers all answers share, JSON, streams.
+//! HTTP responses: common headers, JSON bodies and streams.
 
 use std::io::{self, Write};
 
@@ -8,24 +8,22 @@ use super::errors::ApiError;
 use super::version::API_VERSION;
 use crate::model::engine::ErrorBody;
 
-/// What a handler answers.
+/// A handler's response.
 pub enum Reply {
-    /// Status and a body of this type.
+    /// A fully buffered response.
     Whole {
-        /// HTTP status.
         status: u16,
         /// `Content-Type`; empty when there is no body.
         content_type: &'static str,
         /// Headers besides the common ones.
         headers: Vec<(&'static str, String)>,
-        /// The body.
         body: Vec<u8>,
     },
-    /// 200 and whatever the function writes; each write leaves at once.
+    /// A 200 response whose body is streamed by `write`. Each write is flushed.
     Stream {
         /// `Content-Type`.
         content_type: &'static str,
-        /// Writes the body; an error ends it, the client is gone.
+        /// Writes the body. An error means that the client disconnected.
         write: WriteBody,
     },
 }
@@ -59,13 +57,13 @@ impl Reply {
         Self::Whole { status: error.status, content_type: JSON, headers: Vec::new(), body }
     }
 
-    /// A status alone.
+    /// A response without a body.
     #[must_use]
     pub const fn empty(status: u16) -> Self {
         Self::Whole { status, content_type: "", headers: Vec::new(), body: Vec::new() }
     }
 
-    /// A stream of JSON values, one a line.
+    /// A stream of JSON values, one per line.
     #[must_use]
     pub fn json_lines(
         write: impl FnOnce(&mut StreamWriter) -> io::Result<()> + Send + 'static,
@@ -76,7 +74,7 @@ impl Reply {
 
 const JSON: &str = "application/json";
 
-/// Headers of every answer.
+/// Headers sent with every response.
 #[must_use]
 pub fn common_headers() -> [(&'static str, String); 4] {
     [
@@ -89,13 +87,13 @@ pub fn common_headers() -> [(&'static str, String); 4] {
 
 fn error_body(message: &str) -> String {
     let body = ErrorBody { message: message.to_owned() };
-    // A struct of one text always has JSON.
+    // Serializing a struct with one string cannot fail.
     let mut text = serde_json::to_string(&body).unwrap_or_default();
     text.push('\n');
     text
 }
 
-/// A whole error answer for a connection that ends with it.
+/// A complete, serialized error response with `Connection: close`.
 #[must_use]
 pub fn plain_error(status: u16, message: &str) -> String {
     let body = error_body(message);
@@ -158,7 +156,7 @@ impl StreamWriter {
         Ok(Self { inner, chunked })
     }
 
-    /// Sends the end, without which the client knows that something is missing.
+    /// Sends the terminating chunk. Without it, the client treats the body as truncated.
     ///
     /// # Errors
     /// When the client is gone.
@@ -183,7 +181,7 @@ impl StreamWriter {
 impl Write for StreamWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if bytes.is_empty() {
-            // An empty chunk would be the end.
+            // An empty chunk would terminate the body.
             return Ok(0);
         }
         if self.chunked {

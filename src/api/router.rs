@@ -1,8 +1,8 @@
-//! From method and path to what is asked for: one match. Pure.
+//! Maps a method and path to an API route. No I/O.
 
 use crate::model::payload::PayloadKind::{self, Config, Secret};
 
-/// What is asked for. Names are as in the path, decoded.
+/// An API endpoint, with the decoded name or ID from its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route<'a> {
     /// `/_ping`
@@ -131,13 +131,13 @@ pub enum Route<'a> {
     ClusterVolumes,
     /// `/skep/volumes/{name}/release`, which Docker does not have
     VolumeRelease(&'a str),
-    /// Docker has it, this program does not.
+    /// A Docker endpoint that skep does not implement.
     Unimplemented,
-    /// Nobody knows it.
+    /// An unknown path.
     NotFound,
 }
 
-/// First parts of paths that Docker's engine has beyond those of [`Route`].
+/// First path segments under which Docker has more endpoints than [`Route`] covers.
 const DOCKERS: [&str; 16] = [
     "auth",
     "build",
@@ -270,8 +270,8 @@ fn delete<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
     Some(route)
 }
 
-/// What stands before `/LAST`. Names of images hold slashes; with one in it another name is one
-/// that nothing has, and is told so.
+/// The part before `/LAST`. It may contain slashes, as image names do; for other objects such a
+/// name produces a "not found" error.
 fn inner<'a>(rest: &'a str, last: &str) -> Option<&'a str> {
     rest.strip_suffix(last)?.strip_suffix('/').filter(|name| !name.is_empty())
 }
@@ -333,7 +333,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_path_breaks_it(method in "GET|POST|DELETE|HEAD|[A-Z]{0,5}", path in ".{0,80}") {
+        fn arbitrary_paths_do_not_panic(method in "GET|POST|DELETE|HEAD|[A-Z]{0,5}", path in ".{0,80}") {
             for path in [path.clone(), format!("/services/{path}"), format!("/images/{path}/json")] {
                 prop_assert_eq!(route(&method, &path), route(&method, &path));
             }

@@ -1,9 +1,9 @@
-//! tiny_http behind the front: threads that take requests and answer them.
+//! The upstream server behind the HTTP front end: tiny_http and a pool of handler threads.
 //!
-//! **Threads.** tiny_http has one that accepts and a pool of at least four that read heads. The
-//! threads here answer: there is always one waiting for a request, more come as requests do, at
-//! most [`WORKERS_MAX`], and go when they are not needed. The front lets no more requests in than
-//! there may be threads, so nothing queues for long.
+//! **Threads.** tiny_http has one accept thread and a pool of at least four that read heads. The
+//! handler pool here keeps one thread waiting for a request, grows on demand up to [`WORKERS_MAX`]
+//! and shrinks when idle. The front end admits no more requests than that, so nothing queues for
+//! long.
 
 use std::io::{self, Read};
 use std::os::unix::net::UnixListener;
@@ -20,10 +20,10 @@ use super::front::CONNECTION_HEADER;
 use super::respond::{Reply, StreamWriter, common_headers};
 use super::{Api, handlers};
 
-/// Most threads that answer requests.
+/// Maximum number of handler threads.
 pub const WORKERS_MAX: usize = 64;
 
-/// Waiting threads beyond this many end.
+/// Idle threads beyond this number exit.
 const SPARE_WORKERS: usize = 2;
 
 /// Pause before the server is set up again after its listener broke.
@@ -39,8 +39,8 @@ pub(super) struct Server {
     over: AtomicBool,
 }
 
-/// Answers requests at `path` until `stopping` is set and [`Server`] is unblocked; sets the server
-/// up again when its listener breaks.
+/// Serves requests at `path` until `stopping` is set and [`Server`] is unblocked. Recreates the
+/// server if its listener fails.
 pub(super) fn run(path: &Path, api: &Arc<Api>, ready: &SyncSender<io::Result<()>>) {
     let mut first = Some(ready);
     while !api.stopping.load(Ordering::Acquire) {
@@ -78,14 +78,14 @@ pub(super) fn run(path: &Path, api: &Arc<Api>, ready: &SyncSender<io::Result<()>
     }
 }
 
-/// The internal socket: nobody but root may connect, from its first moment on.
+/// Binds the internal socket, which is root-only from the moment it exists.
 fn listen(path: &Path) -> io::Result<UnixListener> {
     super::socket::remove(path)?;
     super::socket::bind(path, 0o600)
 }
 
 impl Server {
-    /// Wakes the threads that wait, for the last time.
+    /// Marks the server as stopped and wakes all waiting threads.
     pub(super) fn end(&self) {
         self.over.store(true, Ordering::Release);
         for _ in 0..self.total.load(Ordering::Acquire) {
@@ -94,8 +94,8 @@ impl Server {
     }
 }
 
-/// Answers requests until the server is over, or until there are threads enough; the first thread
-/// always stays.
+/// Handles requests until the server stops or enough other threads are idle. The first thread only
+/// exits when the server stops.
 fn work(server: &Arc<Server>, first: bool) {
     loop {
         server.waiting.fetch_add(1, Ordering::AcqRel);
@@ -125,7 +125,7 @@ fn work(server: &Arc<Server>, first: bool) {
     server.total.fetch_sub(1, Ordering::AcqRel);
 }
 
-/// One more thread, unless there are enough.
+/// Spawns another handler thread unless the pool is full.
 fn spawn(server: &Arc<Server>) {
     if server.total.fetch_add(1, Ordering::AcqRel) < WORKERS_MAX {
         let theirs = Arc::clone(server);
@@ -146,7 +146,8 @@ fn serve(api: &Arc<Api>, mut request: Request) {
     let headers =
         headers.map(|header| (header.field.to_string(), header.value.to_string())).collect();
     let reply = {
-        // tiny_http asks the client to go on (100) as soon as the reader is taken: only when read.
+        // tiny_http sends `100 Continue` when the reader is taken, so defer that until the first
+        // read.
         let mut body = Lazy { request: &mut request };
         let mut call = Call::new(method.clone(), headers, &mut body);
         call.connection = call.header(CONNECTION_HEADER).parse().unwrap_or(0);
@@ -161,7 +162,7 @@ fn serve(api: &Arc<Api>, mut request: Request) {
     }
 }
 
-/// A body that is asked for when it is first read.
+/// Takes the request's body reader on the first read.
 struct Lazy<'a> {
     request: &'a mut Request,
 }

@@ -1,4 +1,4 @@
-//! Unix sockets with the right owner and mode from their first moment on.
+//! Creates Unix sockets without a window in which their permissions are too wide.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -14,10 +14,7 @@ use nix::sys::stat::{Mode, fchmod};
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 128;
 
-/// Listens at `path`, which must not exist; others never see it with a wider mode.
-///
-/// # Errors
-/// What the kernel says, for instance that the folder is missing.
+/// Listens at `path`, which must not exist. The socket file never has a wider mode than `mode`.
 pub(super) fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
     let socket = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
     // The file gets the mode that the socket has when it is bound, less the umask.
@@ -27,10 +24,7 @@ pub(super) fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
     Ok(UnixListener::from(socket))
 }
 
-/// Removes a socket that nobody may need any more; one that is not there is no error.
-///
-/// # Errors
-/// What the kernel says.
+/// Removes a socket file. A missing file is not an error.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -38,11 +32,11 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The public socket: 0660 and `root:GROUP` where that group exists, otherwise 0600. What a daemon
-/// left that is gone is replaced.
+/// Binds the public socket: 0660 and `root:GROUP` if that group exists, otherwise 0600. Replaces a
+/// stale socket file.
 ///
 /// # Errors
-/// What the kernel says, or that another daemon answers at `path`.
+/// On an I/O error, or if another daemon is listening at `path`.
 pub(super) fn listen_for_clients(path: &Path, group: &str) -> io::Result<UnixListener> {
     match UnixStream::connect(path) {
         Ok(_answered) => {
@@ -64,8 +58,8 @@ pub(super) fn listen_for_clients(path: &Path, group: &str) -> io::Result<UnixLis
     Ok(listener)
 }
 
-/// The id of a group in the text of `/etc/group`. The C library's look-up is not for static
-/// programs.
+/// Finds a group's ID in the contents of `/etc/group`. libc's lookup does not work in static
+/// binaries.
 fn group_id(groups: &str, name: &str) -> Option<u32> {
     let line = groups.lines().find(|line| line.split(':').next() == Some(name))?;
     line.split(':').nth(2)?.parse().ok()
@@ -84,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_is_served_is_not_taken_and_a_left_one_is() {
+    fn live_socket_is_kept_and_stale_socket_is_replaced() {
         let folder = std::env::temp_dir().join(format!("skep-socket-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("api.sock");

@@ -1,10 +1,10 @@
-//! The versions of the Engine API that are spoken, and how a path names one.
+//! Supported Engine API versions and parsing of the version prefix in a path.
 
 use std::fmt;
 
 use super::errors::ApiError;
 
-/// The newest version spoken, reported to clients.
+/// The newest supported version, reported to clients.
 pub const API_VERSION: ApiVersion = ApiVersion(51);
 
 /// The oldest version accepted.
@@ -20,10 +20,11 @@ impl fmt::Display for ApiVersion {
     }
 }
 
-/// Splits `/v1.NN/rest` into version and `/rest`; a path without a version is of the newest.
+/// Splits `/v1.NN/rest` into the version and `/rest`. A path without a prefix gets the newest
+/// version.
 ///
 /// # Errors
-/// With Docker's text when the version is not spoken.
+/// With Docker's message if the version is unsupported.
 pub fn split(path: &str) -> Result<(ApiVersion, &str), ApiError> {
     let newest = Ok((API_VERSION, path));
     let Some((version, _)) = path.strip_prefix("/v").and_then(|rest| rest.split_once('/')) else {

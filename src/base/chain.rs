@@ -1,8 +1,8 @@
-//! Prints an error with its causes, once, where it leaves the program.
+//! Formats an error with its chain of causes, for logs and user-facing messages.
 
 use std::error::Error;
 
-/// `error: cause: cause of that`, each `Display` once.
+/// Formats as `error: cause: next cause`, skipping a cause that the text already ends with.
 #[must_use]
 pub fn text(error: &dyn Error) -> String {
     let mut out = error.to_string();
@@ -27,7 +27,7 @@ mod tests {
     struct Outer(#[source] std::io::Error);
 
     #[test]
-    fn causes_follow() {
+    fn causes_are_appended() {
         let outer = Outer(std::io::Error::other("disk is gone"));
         assert_eq!(text(&outer), "cannot read a.txt: disk is gone");
     }

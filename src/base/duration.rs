@@ -1,4 +1,5 @@
-//! Go's durations (`1h2m3.5s`) in nanoseconds, and the ages people are shown (`2 minutes`).
+//! Parses and formats Go durations (`1h2m3.5s`) as nanoseconds, and formats human-readable ages (`2
+//! minutes`).
 
 use super::units::BadUnit;
 
@@ -13,7 +14,7 @@ const UNITS: [(&str, i128); 8] = [
     ("h", 3_600_000_000_000),
 ];
 
-/// Reads Go's form of a duration into nanoseconds.
+/// Parses a Go duration into nanoseconds.
 pub fn parse_duration(text: &str) -> Result<i64, BadUnit> {
     let bad = || BadUnit::Duration(text.to_owned());
     let (negative, mut rest) = match text.as_bytes().first() {
@@ -37,7 +38,7 @@ pub fn parse_duration(text: &str) -> Result<i64, BadUnit> {
     i64::try_from(signed).map_err(|_why| bad())
 }
 
-/// The first number with its unit, and what follows it.
+/// Parses the first number and unit. Returns its nanoseconds and the remaining input.
 fn one_part<'a>(text: &str, rest: &'a str) -> Result<(i128, &'a str), BadUnit> {
     let bad = || BadUnit::Duration(text.to_owned());
     let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
@@ -64,7 +65,7 @@ fn one_part<'a>(text: &str, rest: &'a str) -> Result<(i128, &'a str), BadUnit> {
     Ok((nanos, &after[unit_end..]))
 }
 
-/// Reads a duration that must not be below zero.
+/// Parses a non-negative duration.
 pub fn parse_positive_duration(text: &str) -> Result<i64, BadUnit> {
     let nanos = parse_duration(text)?;
     if nanos < 0 { Err(BadUnit::NegativeDuration) } else { Ok(nanos) }
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_round_trip_through_gos_form() {
+    fn durations_round_trip_through_go_syntax() {
         for (text, nanos, shown) in [
             ("0", 0, "0s"),
             ("5s", 5_000_000_000, "5s"),
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_go_refuses_is_refused_in_gos_words() {
+    fn invalid_durations_get_go_error_messages() {
         for (text, why) in [
             ("", "time: invalid duration \"\""),
             ("abc", "time: invalid duration \"abc\""),
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_worded_as_docker_words_them() {
+    fn ages_match_dockers_wording() {
         for (seconds, words) in [
             (0, "Less than a second"),
             (1, "1 second"),

@@ -1,18 +1,18 @@
-//! What the daemon and the shim of a user's process in a container (`skep shim exec`) agree on.
+//! Protocol constants shared by the daemon and the exec shim (`skep shim exec`).
 //!
-//! The daemon that starts a shim is the only one that ever talks to it, so none of this is frozen.
-//! Over a stream socket the daemon sends the process's streams with one byte; the shim answers
-//! [`STARTED`], with the terminal's master where there is one, and at the end the exit status in one
-//! byte; or [`FAILED`] and why.
+//! Only the daemon that started a shim talks to it, so this protocol is not frozen. The daemon
+//! passes the process's stdio over a stream socket with a one-byte message. The shim replies with
+//! [`STARTED`] (plus the PTY master, if any) and later a one-byte exit status, or with [`FAILED`]
+//! and the reason.
 
-/// The process runs.
+/// The process started.
 pub const STARTED: u8 = b'S';
 
-/// It does not; the reason follows.
+/// The process failed to start; the reason follows.
 pub const FAILED: u8 = b'F';
 
-/// The daemon says: the process goes on whoever is gone.
+/// Sent by the daemon: keep the process running after a disconnect.
 pub const KEEP: u8 = b'K';
 
-/// The file in the shim's folder that says what to run, in OCI's form.
+/// The OCI process spec in the shim's directory.
 pub const PROCESS: &str = "process.json";

@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Digits of a shown id.
+/// Length of a formatted ID.
 pub const ID_CHARS: usize = 25;
 
-/// Digits of an id in a table that cuts ids.
+/// Length of a truncated ID in tables.
 pub const ID_CHARS_SHORT: usize = 12;
 
-/// 128 random bits. The kinds below give it a meaning.
+/// An untyped ID of 128 random bits. The newtypes below say what it identifies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Id(pub u128);
 
@@ -111,28 +111,28 @@ macro_rules! id_kind {
 }
 
 id_kind! {
-    /// A cluster.
+    /// Identifies a cluster.
     ClusterId,
-    /// A machine that takes part.
+    /// Identifies a node.
     NodeId,
-    /// A service.
+    /// Identifies a service.
     ServiceId,
-    /// One task of a service; also the name of its container.
+    /// Identifies a task. Also the name of its container.
     TaskId,
-    /// A network.
+    /// Identifies a network.
     NetworkId,
-    /// A secret.
+    /// Identifies a secret.
     SecretId,
-    /// A config.
+    /// Identifies a config.
     ConfigId,
-    /// An object of a kind that only others know.
+    /// Identifies a resource: an object of a kind that is opaque to the store.
     ResourceId,
-    /// One request to the manager; a retry carries the same one.
+    /// Identifies a request to the manager. A retry reuses the ID.
     RequestId,
 }
 
-/// The finaliser of splitmix64 (Steele, Lea and Flood 2014): every bit of the result hangs on every
-/// bit of `x`.
+/// The splitmix64 finalizer (Steele, Lea and Flood 2014): every output bit depends on every bit of
+/// `x`.
 const fn mix(x: u64) -> u64 {
     let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -140,11 +140,12 @@ const fn mix(x: u64) -> u64 {
 }
 
 impl TaskId {
-    /// The id of this task's `n`th successor, the same wherever it is asked for: so a worker that is
-    /// cut off and the managers, who do not hear of each other, name it alike.
+    /// The ID of this task's `n`th successor. It is deterministic, so a disconnected worker and the
+    /// managers derive the same ID without communicating.
     ///
-    /// Four rounds of a Feistel network (Luby and Rackoff 1988): for each `n` a permutation of all
-    /// ids, so two tasks never have one `n`th successor. The formula is frozen: it is in the log.
+    /// Four rounds of a Feistel network (Luby and Rackoff 1988). For each `n` this is a permutation
+    /// of all IDs, so two tasks never share an `n`th successor. The formula must not change: the
+    /// Raft log depends on it.
     #[must_use]
     pub fn successor(self, n: u32) -> Self {
         const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -176,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_an_id_is_refused() {
+    fn invalid_ids_are_rejected() {
         for text in ["", "abc", "zzzzzzzzzzzzzzzzzzzzzzzzz", "ABCDEFGHIJKLMNOPQRSTUVWXY"] {
             assert_eq!(text.parse::<Id>(), Err(BadId), "{text}");
         }
     }
 
     #[test]
-    fn successors_are_frozen_and_differ() {
+    fn successor_ids_are_stable_and_distinct() {
         for (id, n, successor) in [
             (0, 0, "1pcy0la3d4nvhd7hkhnxn0rrh"),
             (0, 1, "9nf8ky7mmdo4ykkuhqnnzl2xm"),

@@ -1,4 +1,4 @@
-//! Leaf helpers without I/O and without words of the domain.
+//! Leaf utilities with no I/O and no domain logic.
 
 pub mod base64;
 pub mod chain;

@@ -1,10 +1,10 @@
-//! The nearest known name to one that is not known.
+//! "Did you mean" suggestions: finds the known name closest to a mistyped one.
 
-/// Edits that a typing error may need.
+/// Maximum edit distance for a suggestion.
 const EDITS_MAX: usize = 2;
 
-/// The known name with the fewest edits, or the shortest that begins with what was typed; one that
-/// ends in `-rm` only when there is no other.
+/// The known name with the smallest edit distance, or else the shortest that starts with `typed`. A
+/// name ending in `-rm` is the last resort.
 pub fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str> + Clone) -> Option<&'a str> {
     let limit = EDITS_MAX.min(typed.chars().count().div_ceil(3));
     let close = known
@@ -14,13 +14,14 @@ pub fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str> + Clone) ->
         .min();
     let longer = || {
         let begins = known.filter(|name| typed.len() > 2 && name.starts_with(typed));
-        // Who types `--env` to `update` wants to set something, not to take it away.
+        // A user who passes `--env` to `update` wants to add a value, not remove one.
         begins.min_by_key(|name| (name.ends_with("-rm"), name.len()))
     };
     close.map(|(_, name)| name).or_else(longer)
 }
 
-/// Insertions, removals, replacements and swaps of neighbours that lead from `a` to `b`.
+/// Edit distance from `a` to `b`, counting insertions, deletions, substitutions and adjacent
+/// transpositions.
 fn edits(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut before: Vec<usize> = Vec::new();
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typing_errors_find_their_name() {
+    fn typos_suggest_the_intended_name() {
         let known = ["replicas", "publish", "env", "env-file", "limit-memory"];
         for (typed, expected) in [
             ("replica", Some("replicas")),

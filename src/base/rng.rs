@@ -1,7 +1,7 @@
 //! A small seedable generator (xoshiro256**, Blackman and Vigna 2018). Not for secrets.
 //!
-//! Whoever needs chance inside `logic` owns one, seeded from its configuration, so that a run can
-//! be repeated from its seed.
+//! Code in `logic` that needs randomness owns a generator seeded from its configuration, so a run
+//! can be reproduced from its seed.
 
 /// The generator's whole state.
 #[derive(Clone, Debug)]

@@ -1,13 +1,13 @@
-//! The bytes that a container's shim and the daemon exchange, and the exit record the shim leaves
-//! on disk: version 1, frozen. Pure encoding; the sockets and files are elsewhere.
+//! The wire protocol between a container's shim and the daemon, and the shim's on-disk exit record:
+//! version 1, frozen. Encoding only; sockets and files are handled elsewhere.
 //!
-//! Every message is one packet of a seqpacket socket: an 8-byte head (`S K`, version, kind, body
-//! length, two zero bytes) and a body of fixed layout, all numbers little-endian. Five requests,
-//! two answers. A shim outlives the daemon and its upgrades, so a daemon of any later version
-//! speaks this one; golden bytes are in `tests/data/wire/shim-v1.txt`.
+//! Each message is one seqpacket packet: an 8-byte header (`S K`, version, kind, body length, two
+//! zero bytes) and a fixed-layout, little-endian body. There are five requests and two replies. A
+//! shim outlives daemon restarts and upgrades, so every later daemon must support this version.
+//! Golden bytes are in `tests/data/wire/shim-v1.txt`.
 //!
-//! Beside that there is the lease of a node: one file for all shims that hold it, written over in
-//! place by the daemon.
+//! This module also encodes the node's lease file, which all lease-holding shims share and the
+//! daemon overwrites in place.
 
 /// The version this file describes.
 pub const VERSION: u8 = 1;
@@ -21,27 +21,27 @@ pub const OUTPUT_FIFOS: [&str; 2] = ["stdout", "stderr"];
 /// The longest packet.
 pub const PACKET_BYTES_MAX: usize = HEAD_BYTES + STATE_BYTES;
 
-/// The longest error text a packet carries; longer ones are cut.
+/// Maximum length of the error text in a packet. Longer text is truncated.
 pub const TEXT_BYTES_MAX: usize = 384;
 
 /// The length of an exit record on disk.
 pub const RECORD_BYTES: usize = 64;
 
-/// How far a container has come.
+/// A container's lifecycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Phase {
     /// `runc create` is running.
     Creating = 1,
-    /// The container exists and waits for its start.
+    /// The container exists but has not been started.
     Created = 2,
     /// `runc start` is running.
     Starting = 3,
     /// The container's first process runs.
     Running = 4,
-    /// It ended; the exit says how.
+    /// The container exited; see `State::exit`.
     Exited = 5,
-    /// It could not be created or started; the text says why.
+    /// Creating or starting the container failed; see `State::text`.
     Failed = 6,
 }
 
@@ -54,7 +54,8 @@ pub struct Exit {
     pub signal: u8,
     /// The kernel killed a process of the container at its memory limit, not always the first.
     pub oom_killed: bool,
-    /// Its shim stopped it, because the node's lease had run out. Shims that hold none say no.
+    /// The shim stopped the container because the node's lease expired. Always false for shims
+    /// without a lease.
     pub cut_off: bool,
     /// When it started: microseconds since 1970, 0 when it never did.
     pub started_us: u64,
@@ -62,18 +63,17 @@ pub struct Exit {
     pub finished_us: u64,
 }
 
-/// A short text without heap.
+/// A fixed-capacity string that needs no heap allocation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Text {
     len: u16,
     bytes: [u8; TEXT_BYTES_MAX],
 }
 
-/// Everything a shim knows about its container. Sent as the answer to [`Request::Hello`] and
-/// again at every change of phase to whoever said hello.
+/// A shim's full container state. Sent in reply to [`Request::Hello`], and to that subscriber again
+/// on every phase change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
-    /// How far it has come.
     pub phase: Phase,
     /// The exit record is on disk and durable.
     pub record_saved: bool,
@@ -91,40 +91,41 @@ pub struct State {
     pub text: Text,
 }
 
-/// What the daemon asks of a shim.
+/// A request from the daemon to a shim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// The first message: the newest version the daemon speaks. Subscribes to [`Reply::State`].
+    /// The first message, with the newest version that the daemon supports. Subscribes to
+    /// [`Reply::State`].
     Hello { version: u8 },
-    /// Run `runc start`. Answered when that is done; harmless when it already was.
+    /// Runs `runc start` and replies when it finishes. Idempotent.
     Start,
     /// Send a signal to the container's first process.
     Signal { number: i32 },
     /// The terminal's new size.
     Resize { rows: u16, cols: u16 },
-    /// The exit was seen: a shim whose container has ended may leave.
+    /// Acknowledges the exit, so that the shim of an exited container may exit too.
     Bye,
 }
 
-/// What a shim says.
+/// A message from a shim to the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// See [`State`].
     State(State),
-    /// The answer to start, signal and resize: 0 or an errno, and a text when it is not 0.
+    /// The reply to start, signal and resize: 0, or an errno with a message.
     Done { request: u8, errno: u16, text: Text },
 }
 
 /// The bytes are not a message or record of this version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadBytes {
-    /// Too short, a wrong mark, a length that does not fit, or an unknown kind.
+    /// Too short, wrong magic, inconsistent length or unknown kind.
     #[error("not a message of the shim's protocol")]
     Packet,
     /// A version this program does not know.
     #[error("version {0} of the shim's protocol is not known")]
     Version(u8),
-    /// A record whose mark, length or checksum is wrong.
+    /// A record with a wrong magic, length or checksum.
     #[error("damaged exit record")]
     Record,
     /// A record that belongs to another task.
@@ -157,7 +158,7 @@ const KIND_DONE: u8 = 17;
 /// The length of the lease's file.
 pub const LEASE_BYTES: usize = 16;
 
-/// A lease that does not run out.
+/// A lease that never expires.
 pub const LEASE_ENDLESS: u64 = u64::MAX;
 
 const RECORD_MARK: &[u8; 8] = b"SKEPEXIT";
@@ -166,7 +167,7 @@ impl Text {
     /// No text.
     pub const EMPTY: Self = Self { len: 0, bytes: [0; TEXT_BYTES_MAX] };
 
-    /// As much of `text` as fits, cut at a character.
+    /// Copies `text`, truncating it at a character boundary if it does not fit.
     #[must_use]
     pub fn new(text: &str) -> Self {
         let mut end = text.len().min(TEXT_BYTES_MAX);
@@ -179,7 +180,6 @@ impl Text {
         out
     }
 
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.bytes[..usize::from(self.len)]).unwrap_or("")
@@ -221,8 +221,8 @@ impl Packet {
     }
 }
 
-/// Reads fixed fields one after another; what is missing reads as zero, since lengths are checked
-/// before.
+/// Reads fixed-size fields in sequence. Missing bytes read as zero, since callers check lengths
+/// first.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -271,7 +271,6 @@ fn open(packet: &[u8]) -> Result<(u8, Fields<'_>), BadBytes> {
 }
 
 impl Request {
-    /// As a packet.
     #[must_use]
     pub fn encode(self) -> Packet {
         let (kind, body) = match self {
@@ -289,10 +288,6 @@ impl Request {
         packet
     }
 
-    /// From a packet.
-    ///
-    /// # Errors
-    /// When the bytes are not a request of this version.
     pub fn decode(packet: &[u8]) -> Result<Self, BadBytes> {
         let (kind, mut body) = open(packet)?;
         if body.0.len() != 4 {
@@ -310,7 +305,6 @@ impl Request {
 }
 
 impl Reply {
-    /// As a packet.
     #[must_use]
     pub fn encode(&self) -> Packet {
         match self {
@@ -342,10 +336,6 @@ impl Reply {
         }
     }
 
-    /// From a packet.
-    ///
-    /// # Errors
-    /// When the bytes are not an answer of this version.
     pub fn decode(packet: &[u8]) -> Result<Self, BadBytes> {
         let (kind, mut body) = open(packet)?;
         match kind {
@@ -389,7 +379,7 @@ impl Exit {
         [self.code, self.signal, u8::from(self.oom_killed), u8::from(self.cut_off)]
     }
 
-    /// As the record of task `task` (the id's 128 bits) on disk.
+    /// Encodes the on-disk exit record. `task` is the task ID's 128 bits.
     #[must_use]
     pub fn encode_record(&self, task: u128) -> [u8; RECORD_BYTES] {
         let mut out = [0; RECORD_BYTES];
@@ -404,10 +394,10 @@ impl Exit {
         out
     }
 
-    /// From a record on disk.
+    /// Decodes an on-disk exit record.
     ///
     /// # Errors
-    /// When a byte is wrong, the version is unknown, or it belongs to another task.
+    /// If the record is corrupt, has an unknown version, or belongs to another task.
     pub fn decode_record(bytes: &[u8], task: u128) -> Result<Self, BadBytes> {
         let record: &[u8; RECORD_BYTES] = bytes.try_into().or(Err(BadBytes::Record))?;
         let (body, sum) = record.split_at(RECORD_BYTES - 4);
@@ -428,8 +418,8 @@ impl Exit {
     }
 }
 
-/// The lease's file: it runs out when `CLOCK_BOOTTIME` shows so many microseconds. The number is
-/// there twice, since it is written while others read.
+/// Encodes the lease file. The lease expires when `CLOCK_BOOTTIME` reaches `until_us`. The value is
+/// stored twice (once inverted) so that concurrent readers can detect a torn write.
 #[must_use]
 pub fn encode_lease(until_us: u64) -> [u8; LEASE_BYTES] {
     let mut out = [0; LEASE_BYTES];
@@ -438,7 +428,7 @@ pub fn encode_lease(until_us: u64) -> [u8; LEASE_BYTES] {
     out
 }
 
-/// From the lease's file; `None` where it is just being written, or never was.
+/// Decodes the lease file; `None` if the write is torn or never happened.
 #[must_use]
 pub fn decode_lease(bytes: &[u8; LEASE_BYTES]) -> Option<u64> {
     let mut fields = Fields(bytes);

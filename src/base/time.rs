@@ -1,14 +1,14 @@
-//! Points in time and spans, as plain numbers that come in as arguments.
+//! Timestamps and durations as plain numbers, passed in as arguments.
 //!
-//! [`Time`] is monotonic and means nothing after a reboot; [`Wall`] is what people read and may
-//! jump. Nothing here asks a clock: `host::clock` does.
+//! [`Time`] is monotonic and meaningless after a reboot. [`Wall`] is for display and may jump. This
+//! module never reads a clock; `host::clock` does.
 
 use std::fmt;
 use std::ops::{Add, Sub};
 
 use serde::{Deserialize, Serialize};
 
-/// A monotonic point in time: microseconds since an origin that one process run agrees on.
+/// A monotonic timestamp: microseconds since an origin that is fixed for one process run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
@@ -18,23 +18,22 @@ pub struct Time(pub u64);
 )]
 pub struct Span(pub u64);
 
-/// Wall-clock time: microseconds since 1970-01-01T00:00:00Z. Never decides anything by itself.
+/// Wall-clock time in microseconds since the Unix epoch. Never the sole basis of a decision.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Wall(pub u64);
 
-/// Both clocks, read once per turn of an event loop.
+/// Both clocks, read once per event loop iteration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// What deadlines are compared with.
+    /// For deadlines.
     pub mono: Time,
-    /// What people are shown.
+    /// For display.
     pub wall: Wall,
 }
 
 impl Span {
-    /// No time at all.
     pub const ZERO: Self = Self(0);
 
     /// A span of whole milliseconds.
@@ -49,7 +48,7 @@ impl Span {
         Self(secs.saturating_mul(1_000_000))
     }
 
-    /// From Docker's nanoseconds, rounded up so that a non-zero delay stays one.
+    /// Converts from Docker's nanoseconds, rounding up so that a non-zero delay stays non-zero.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos.div_ceil(1_000))
@@ -69,7 +68,7 @@ impl Span {
 }
 
 impl Time {
-    /// How long after `earlier` this is; zero when it is not after.
+    /// Time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
@@ -141,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_delay_is_not_lost() {
+    fn spans_round_up_and_saturate_at_zero() {
         assert_eq!(Span::from_nanos(1), Span(1));
         assert_eq!(Time(5).since(Time(9)), Span::ZERO);
     }

@@ -1,9 +1,9 @@
-//! Docker's human forms of sizes, CPUs, durations and ages, read and printed byte for byte as
-//! `go-units` and Go's `time.Duration` do.
+//! Parses and formats sizes, numbers and CPU counts exactly as Docker's `go-units` and Go's
+//! standard library do.
 //!
-//! Error texts are Docker's: they reach the user behind `invalid argument "…" for "--flag" flag:`.
+//! Error messages match Docker's. Users see them after `invalid argument "…" for "--flag" flag:`.
 
-/// The text is not a number, size, CPU count or duration; says so in Docker's words.
+/// An invalid number, size, CPU count or duration, with Docker's error message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadUnit {
     /// No digit at all, or a negative size.
@@ -20,7 +20,6 @@ pub enum BadUnit {
     Number {
         /// Go's name of the conversion.
         function: &'static str,
-        /// What was given.
         text: String,
         /// `invalid syntax` or `value out of range`.
         why: &'static str,
@@ -40,12 +39,10 @@ pub enum BadUnit {
     /// A unit that Go does not know.
     #[error("time: unknown unit \"{unit}\" in duration \"{text}\"")]
     UnknownUnit {
-        /// The unknown unit.
         unit: String,
-        /// The whole text.
         text: String,
     },
-    /// A duration below zero where only positive ones make sense.
+    /// A negative duration where none is allowed.
     #[error("duration cannot be negative")]
     NegativeDuration,
 }
@@ -224,7 +221,7 @@ fn plain(text: &str) -> Option<i128> {
     if digits { text.parse().ok() } else { None }
 }
 
-/// All digits as one number, and how many of them stand behind the point.
+/// Parses a decimal into its digits as one integer and the number of decimal places.
 fn rational(text: &str) -> Option<(i128, i32)> {
     let lower = text.to_ascii_lowercase();
     let (mantissa, exponent) = match lower.split_once('e') {

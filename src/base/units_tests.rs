@@ -1,4 +1,4 @@
-//! Tables for `units`.
+//! Table-driven tests for `units`.
 
 use super::*;
 
@@ -78,7 +78,7 @@ fn cpus_are_exact() {
 }
 
 #[test]
-fn numbers_fail_in_gos_words() {
+fn invalid_numbers_get_go_error_messages() {
     assert_eq!(parse_uint("3"), Ok(3));
     assert_eq!(parse_uint("0x10"), Ok(16));
     assert_eq!(parse_int("-7"), Ok(-7));

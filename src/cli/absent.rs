@@ -1,7 +1,8 @@
-//! Docker's commands that are not there: told as such, not taken for typing errors.
+//! Docker commands and flags that skep lacks, so that they are reported as unsupported rather than
+//! as typos.
 
-/// Commands by the group that they stand in. Below those of Docker's own names, those of the top
-/// level that would be short names here, as `init` is.
+/// Unsupported commands by command group. The top-level list also has names that would be shortcuts
+/// in skep, as `init` is.
 const ABSENT: [(&str, &[&str]); 6] = [
     (
         "",
@@ -55,7 +56,7 @@ const ABSENT: [(&str, &[&str]); 6] = [
     ("system", &["df", "dial-stdio", "events", "prune"]),
 ];
 
-/// Flags by the end of their command's path.
+/// Unsupported flags, keyed by a suffix of the command path.
 const ABSENT_FLAGS: [(&str, &[&str]); 5] = [
     (
         "init",

@@ -1,4 +1,4 @@
-//! Times of the Engine API as ages and dates for people.
+//! Formats Engine API timestamps as human-readable ages and dates.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,27 +7,27 @@ use jiff::tz::TimeZone;
 
 use crate::base::duration::human_duration;
 
-/// Microseconds since 1970 of an RFC 3339 time; nothing for a time that is not set.
+/// Parses an RFC 3339 time into Unix microseconds; `None` if it is unset or invalid.
 #[must_use]
 pub fn micros(time: &str) -> Option<i64> {
     time.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_microsecond)
 }
 
-/// Seconds since 1970.
+/// The current Unix time in seconds.
 #[must_use]
 pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// Microseconds since 1970.
+/// The current Unix time in microseconds.
 #[must_use]
 pub fn now_micros() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
 }
 
-/// `5 minutes ago`, seen from `now` in microseconds since 1970: whole seconds would make an age
-/// up to a second older than Docker tells it.
+/// Formats an age such as `5 minutes ago`. `now` is in Unix microseconds, because whole seconds
+/// would give ages up to a second older than Docker's.
 #[must_use]
 pub fn ago(time: &str, now: i64) -> String {
     match micros(time).filter(|micros| *micros >= 0) {
@@ -45,13 +45,13 @@ pub fn date(time: &str) -> String {
     time.trim_end_matches('Z').replacen('T', " ", 1) + " +0000 utc"
 }
 
-/// The zone in which the user tells times: that of `TZ`, else the machine's, else UTC.
+/// The user's time zone: `TZ`, else the system's, else UTC.
 #[must_use]
 pub fn zone() -> TimeZone {
     let path = match std::env::var("TZ") {
         Ok(name) => match TimeZone::posix(&name) {
             Ok(zone) => return zone,
-            // `join` leaves a whole path as it is.
+            // `join` keeps an absolute path unchanged.
             Err(_) => Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':')),
         },
         Err(_) => PathBuf::from("/etc/localtime"),

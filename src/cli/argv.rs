@@ -1,9 +1,9 @@
-//! Docker's spellings of a command line, rewritten into the only ones argh reads.
+//! Normalizes Docker-style command lines into the syntax that argh accepts.
 //!
-//! Pure: arguments and the command tree in, a rewritten list or a reason to stop out. It knows
-//! `--flag=value`, `--bool=false`, `-p80:80`, `-it`, `-eA=b`, `--`, aliases (`images`, `ls`/`list`),
-//! and that everything behind IMAGE belongs to the container. Values are checked here, so that the
-//! error can name the flag as Docker does; argh sees only what is right.
+//! No I/O: takes the arguments and the command tree, and returns rewritten arguments or a reason to
+//! stop. Handles `--flag=value`, `--bool=false`, `-p80:80`, `-it`, `-eA=b`, `--` and aliases
+//! (`images`, `ls`/`list`), and passes everything after IMAGE to the container. Values are
+//! validated here so that errors name the flag as Docker does; argh only sees valid input.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::base::nearest;
 /// A command line that argh understands.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Invocation {
-    /// The command's names below the top level, by their first spelling: `["service", "ls"]`.
+    /// The canonical subcommand names: `["service", "ls"]`.
     pub path: Vec<&'static str>,
     /// What argh is given: the path, flags with their values, `--`, the positionals.
     pub args: Vec<String>,
@@ -24,9 +24,9 @@ pub struct Invocation {
 /// Why no command runs.
 #[derive(Debug)]
 pub enum Stop {
-    /// `--help`: help is what was wanted.
+    /// `--help` was requested.
     Help(Box<Place>),
-    /// A group without a command: its help is no output; exit code 0.
+    /// A command group without a subcommand. Its help goes to stderr; exit code 0.
     Group(Box<Place>),
     /// `help TOPIC`; exit code 0.
     Topic(&'static manual::Page),
@@ -34,28 +34,27 @@ pub enum Stop {
     UnknownTopic(String, Option<&'static str>),
     /// `--version`.
     Version,
-    /// A flag that is wrong; exit code 125.
+    /// An invalid flag; exit code 125.
     Flag(Box<Place>, String, Option<String>),
-    /// Flags that do not go together, a name that is empty; exit code 1.
+    /// Conflicting flags or an empty name; exit code 1.
     Rule(String),
     /// Too few or too many arguments; exit code 1.
     Count(Box<Place>, String),
-    /// Docker has this command; exit code 1.
+    /// A Docker command that skep lacks; exit code 1.
     Absent(String),
     /// No such command.
     Unknown(Box<Place>, String, Option<String>),
 }
 
-/// Where in the tree the reading stopped.
+/// The position in the command tree at which parsing stopped.
 #[derive(Debug)]
 pub struct Place {
     /// `service create`; empty at the top.
     pub path: String,
-    /// The command.
     pub info: CommandInfoWithArgs,
 }
 
-/// Other names of commands. A name stands for a path below where it is found.
+/// Command aliases: the group, the alias, and the path below that group that it expands to.
 pub const ALIASES: [(&str, &str, &[&str]); 23] = [
     ("", "images", &["image", "ls"]),
     ("", "rmi", &["image", "rm"]),
@@ -82,7 +81,7 @@ pub const ALIASES: [(&str, &str, &[&str]); 23] = [
     ("", "networks", &["network", "ls"]),
 ];
 
-/// Rewrites `args`, which do not hold the program's name.
+/// Rewrites `args`, which exclude the program name.
 pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocation, Stop> {
     let mut place = Place { path: String::new(), info: tree };
     let mut path = Vec::new();
@@ -179,7 +178,7 @@ pub fn synopsis(info: &CommandInfoWithArgs) -> &'static str {
     info.notes.first().copied().unwrap_or("")
 }
 
-/// Compares the number of arguments with the synopsis, in Docker's words.
+/// Checks the argument count against the synopsis, with Docker's error messages.
 fn check_count(place: &Place, synopsis: &str, count: usize) -> Result<(), String> {
     let needed = synopsis.split(' ').filter(|w| !w.is_empty() && !w.starts_with('[')).count();
     let optional = synopsis.split(' ').filter(|w| w.starts_with('[')).count();
@@ -205,14 +204,14 @@ fn check_count(place: &Place, synopsis: &str, count: usize) -> Result<(), String
     Err(format!("\"skep {}\" {rule}", place.path))
 }
 
-/// An empty name would become the path of the whole list.
+/// Rejects empty names, which would turn the request path into that of the list endpoint.
 fn check_names(synopsis: &str, words: &[String]) -> Result<(), Stop> {
     let kind = match synopsis.split(' ').next().unwrap_or("").trim_matches(['[', ']', '.']) {
         "SERVICE" | "SERVICE|TASK" => "service",
         "SECRET" => "secret",
         "CONFIG" => "config",
         "NODE" | "self|NODE" => "node",
-        // `volume create ''` makes a name.
+        // `volume create ''` generates a name.
         "VOLUME" if synopsis != "[VOLUME]" => "volume",
         "IMAGE" if !synopsis.contains("[COMMAND]") => "image",
         _ => return Ok(()),
@@ -223,7 +222,7 @@ fn check_names(synopsis: &str, words: &[String]) -> Result<(), Stop> {
     Err(Stop::Rule(format!("invalid {kind} name or ID: value is empty")))
 }
 
-/// A service goes back to a whole spec: what other flags ask for would be lost.
+/// Rejects other flags with `--rollback`, which restores a whole spec and would discard them.
 fn check_rollback(place: &Place, flags: &Flags) -> Result<(), Stop> {
     let rollback = flags.given.get("--rollback").and_then(|(_, values)| values.last());
     let rollback = rollback.is_some_and(|value| parse::value::boolean(value) == Ok(true));
@@ -235,15 +234,15 @@ fn check_rollback(place: &Place, flags: &Flags) -> Result<(), Stop> {
     Ok(())
 }
 
-/// The flags of one command as they are met; a later value of a single flag replaces the earlier.
+/// The flags parsed so far for one command. For a non-repeating flag, the last value wins.
 #[derive(Default)]
 struct Flags {
     given: BTreeMap<&'static str, (bool, Vec<String>)>,
 }
 
 impl Flags {
-    /// Reads flags up to the first positional (`stops`) or to the end. Returns the positionals met
-    /// and what was not looked at.
+    /// Parses flags up to the first positional (if `stops`) or to the end. Returns the positionals
+    /// found and the unparsed rest.
     fn read<'a>(
         &mut self,
         place: &Place,

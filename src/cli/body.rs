@@ -1,8 +1,8 @@
-//! The body of an HTTP answer as a stream of bytes: of known length, in chunks, or up to the end.
+//! Reads an HTTP response body that is delimited by length, by chunks or by connection close.
 
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 
-/// Letters of a chunk's size line.
+/// Maximum length of a chunk size line, in bytes.
 const SIZE_LINE_MAX: u64 = 256;
 
 /// A body that is read as it arrives.
@@ -14,9 +14,9 @@ pub struct Body<R: Read> {
 
 #[derive(Debug)]
 enum Framing {
-    /// So many bytes are left.
+    /// Remaining bytes.
     Length(u64),
-    /// So many bytes of the current chunk are left; `first` before the first one.
+    /// Remaining bytes of the current chunk. `first` is true before the first chunk.
     Chunked { left: u64, first: bool },
     /// All chunks were read.
     Done,
@@ -25,7 +25,7 @@ enum Framing {
 }
 
 impl<R: Read> Body<R> {
-    /// A body whose first bytes came with the head.
+    /// `early` holds the body bytes that were read together with the head.
     pub fn new(from: R, early: Vec<u8>, chunked: bool, length: Option<u64>) -> Self {
         let framing = match (chunked, length) {
             (true, _) => Framing::Chunked { left: 0, first: true },
@@ -35,7 +35,7 @@ impl<R: Read> Body<R> {
         Self { from: BufReader::new(Cursor::new(early).chain(from)), framing }
     }
 
-    /// The size of the next chunk; the line that ends the last one is read first.
+    /// Consumes the previous chunk's line ending and reads the next chunk's size.
     fn next_chunk(&mut self, first: bool) -> io::Result<u64> {
         let bad = || io::Error::new(io::ErrorKind::InvalidData, "bad chunk in the answer");
         let mut line = String::new();
@@ -94,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn each_framing_ends_where_it_says() {
+    fn each_framing_delimits_the_body() {
         assert_eq!(read("he", "llo, more", false, Some(5)).unwrap(), "hello");
         assert_eq!(read("he", "llo", false, None).unwrap(), "hello");
         assert_eq!(read("3\r\nh", "el\r\n2;x=y\r\nlo\r\n0\r\n\r\n", true, None).unwrap(), "hello");
     }
 
     #[test]
-    fn a_body_that_is_cut_is_an_error() {
+    fn truncated_body_is_an_error() {
         assert!(read("he", "", false, Some(5)).is_err());
         assert!(read("5\r\nhel", "", true, None).is_err());
         assert!(read("x\r\n", "", true, None).is_err());

@@ -1,7 +1,7 @@
 //! A small blocking HTTP/1.1 client over the daemon's unix socket: one connection per request.
 //!
-//! Not a general client: no redirects, no keep-alive, no TLS. Whole answers are bounded by
-//! [`BODY_BYTES_MAX`] and [`ANSWER_SECS_MAX`]; streams have no limit in time.
+//! Not a general client: no redirects, keep-alive or TLS. Buffered responses are bounded by
+//! [`BODY_BYTES_MAX`] and [`ANSWER_SECS_MAX`]; streams have no timeout.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -16,21 +16,21 @@ use super::body::Body;
 use super::error::CliError;
 use crate::model::engine::ErrorBody;
 
-/// The Engine API version that is spoken.
+/// The Engine API version that the client requests.
 pub const API_VERSION: &str = "1.51";
 
-/// Bytes of an answer that is read as a whole.
+/// Maximum size of a buffered response body.
 const BODY_BYTES_MAX: u64 = 64 << 20;
 
-/// Bytes of an answer's head.
+/// Maximum size of a response head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 const HEADERS_MAX: usize = 64;
 
-/// Seconds without a byte after which an answer that is read as a whole is given up.
+/// Read timeout for buffered responses, in seconds.
 const ANSWER_SECS_MAX: u64 = 300;
 
-/// Where the daemon listens.
+/// A client for one daemon socket.
 #[derive(Clone)]
 pub struct Client {
     host: String,
@@ -45,27 +45,23 @@ impl fmt::Debug for Client {
     }
 }
 
-/// What is sent behind a request's head.
+/// A request body.
 pub enum Payload<'a> {
-    /// Nothing.
     None,
     /// JSON text.
     Json(Vec<u8>),
     /// A tar archive of unknown length, in chunks.
     Tar {
-        /// Where it is read from.
         from: &'a mut dyn Read,
-        /// That place's name, for an error.
+        /// The source's name, for error messages.
         what: &'a str,
     },
 }
 
-/// An answer whose body was not read yet.
+/// A response whose body has not been read yet.
 #[derive(Debug)]
 pub struct Answer {
-    /// The HTTP status.
     pub status: u16,
-    /// The body.
     pub body: Body<UnixStream>,
     request: String,
 }
@@ -103,12 +99,12 @@ impl Client {
         &self.host
     }
 
-    /// Whether a daemon answers.
+    /// Checks that the daemon responds.
     pub fn ping(&self) -> Result<(), CliError> {
         self.send("GET", "/_ping", Payload::None, Some(ANSWER_SECS_MAX))?.text().map(drop)
     }
 
-    /// The object at a path below the API version.
+    /// Gets and decodes the JSON at `path`, which has no version prefix.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
         let text = self.get_text(path)?;
         serde_json::from_str(&text).map_err(CliError::BadJson)
@@ -119,14 +115,14 @@ impl Client {
         self.send("GET", &versioned(path), Payload::None, Some(ANSWER_SECS_MAX))?.text()
     }
 
-    /// Posts JSON and reads the answer's text.
+    /// Posts JSON and returns the response text.
     pub fn post(&self, path: &str, body: &impl Serialize) -> Result<String, CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;
         let payload = Payload::Json(json);
         self.send("POST", &versioned(path), payload, Some(ANSWER_SECS_MAX))?.text()
     }
 
-    /// Posts JSON and reads an object.
+    /// Posts JSON and decodes the response.
     pub fn post_for<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -135,17 +131,17 @@ impl Client {
         serde_json::from_str(&self.post(path, body)?).map_err(CliError::BadJson)
     }
 
-    /// Posts nothing and reads the answer's text.
+    /// Posts an empty body and returns the response text.
     pub fn post_empty(&self, path: &str) -> Result<String, CliError> {
         self.send("POST", &versioned(path), Payload::None, Some(ANSWER_SECS_MAX))?.text()
     }
 
-    /// Deletes an object and reads the answer's text.
+    /// Sends a `DELETE` and returns the response text.
     pub fn delete(&self, path: &str) -> Result<String, CliError> {
         self.send("DELETE", &versioned(path), Payload::None, Some(ANSWER_SECS_MAX))?.text()
     }
 
-    /// Sends a request whose answer is a stream.
+    /// Sends a request and returns the response for streaming.
     pub fn stream(
         &self,
         method: &str,
@@ -155,8 +151,7 @@ impl Client {
         self.send(method, &versioned(path), payload, None)?.checked()
     }
 
-    /// Posts JSON and takes the connection over: what is said to the other end, and what it says,
-    /// until it closes.
+    /// Posts JSON and hijacks the connection. Returns its write and read sides.
     pub fn upgrade(
         &self,
         path: &str,
@@ -192,12 +187,12 @@ impl Client {
         socket.set_read_timeout(secs.map(Duration::from_secs)).map_err(broken)?;
         let auth = self.registry_auth.as_deref();
         let sent = match write_request(&mut socket, method, target, auth, payload) {
-            // The daemon waits for the rest of what cannot be read here: no answer would come.
+            // The daemon is still waiting for the rest of the body, so no response would arrive.
             Err(Unsent::Source(error)) => return Err(error),
             Err(Unsent::Socket(source)) => Err(source),
             Ok(()) => Ok(()),
         };
-        // A daemon that refuses early answers before it has read everything.
+        // The daemon may reject a request before it has read the whole body.
         let answer = read_answer(socket, &request);
         match (sent, answer) {
             (_, Ok(answer)) => Ok(answer),
@@ -221,11 +216,11 @@ fn versioned(path: &str) -> String {
     format!("/v{API_VERSION}{path}")
 }
 
-/// Why a request did not leave as a whole.
+/// Why a request was not sent completely.
 enum Unsent {
-    /// What was to be sent cannot be read.
+    /// Reading the body's source failed.
     Source(CliError),
-    /// The daemon does not take it.
+    /// Writing to the daemon failed.
     Socket(io::Error),
 }
 
@@ -294,7 +289,7 @@ fn write_chunks(socket: &mut UnixStream, from: &mut dyn Read, what: &str) -> Res
     }
 }
 
-/// Reads the head of an answer and finds out how its body is framed.
+/// Reads the response head and determines the body's framing.
 fn read_answer(mut socket: UnixStream, request: &str) -> Result<Answer, CliError> {
     let bad = |why: &str| CliError::BadAnswer { request: request.to_owned(), why: why.to_owned() };
     let mut head = Vec::new();
@@ -338,7 +333,7 @@ fn read_answer(mut socket: UnixStream, request: &str) -> Result<Answer, CliError
 }
 
 impl Answer {
-    /// Turns a refusal into an error.
+    /// Turns an error status into an error.
     pub fn checked(mut self) -> Result<Self, CliError> {
         if self.status < 400 {
             return Ok(self);
@@ -367,7 +362,7 @@ impl Answer {
     }
 }
 
-/// Text as part of a path or query.
+/// Percent-encodes text for a path or query.
 #[must_use]
 pub fn encode(text: &str) -> String {
     let mut out = String::new();
@@ -380,11 +375,11 @@ pub fn encode(text: &str) -> String {
     }
     out
 }
-/// How often a change is made that comes too late each time.
+/// Maximum attempts at an update that keeps hitting version conflicts.
 const TRIES_MAX: u32 = 5;
 
-/// Makes a change again, to what is there by then, where it was written meanwhile: managers write the progress of
-/// an update and the addresses of nodes, too.
+/// Retries a read-modify-write on a version conflict. Managers write concurrently, for example
+/// update progress and node addresses.
 pub fn on_the_newest<T>(mut change: impl FnMut() -> Result<T, CliError>) -> Result<T, CliError> {
     let mut tries = 1;
     loop {

@@ -1,4 +1,4 @@
-//! What every command needs: the daemon's client, the two outputs, the terminal, the clock.
+//! The context shared by all commands: the API client, stdout, stderr and the terminal.
 //!
 //! **Invariant:** control characters in text are escaped here. Only [`Rendered`] text and
 //! [`Context::bytes`] bypass that.
@@ -10,7 +10,7 @@ use super::client::Client;
 use super::error::CliError;
 use crate::base::escape;
 
-/// Columns where no terminal says otherwise.
+/// Default width when there is no terminal.
 const COLUMNS: usize = 80;
 
 /// Text that [`Context::print`] accepts.
@@ -42,10 +42,9 @@ impl Printable for Rendered {
     }
 }
 
-/// One run of a command.
+/// The state of one command invocation.
 #[derive(Debug)]
 pub struct Context {
-    /// The daemon.
     pub client: Client,
     out: BufWriter<Stdout>,
     /// Whether standard output is a terminal.
@@ -76,12 +75,11 @@ impl Context {
         self.out.write_all(bytes).map_err(CliError::Output)
     }
 
-    /// Makes everything written so far visible.
     pub fn flush(&mut self) -> Result<(), CliError> {
         self.out.flush().map_err(CliError::Output)
     }
 
-    /// Writes a line to standard error, behind what standard output got so far.
+    /// Flushes standard output, then writes a line to standard error.
     pub fn error(&mut self, text: &str) -> Result<(), CliError> {
         self.flush()?;
         error_line(text)
@@ -100,7 +98,7 @@ pub fn columns() -> usize {
     size.map_or(COLUMNS, |size| if size.ws_col == 0 { COLUMNS } else { usize::from(size.ws_col) })
 }
 
-/// Asks before something is removed; only `y` is a yes.
+/// Prompts for confirmation of a removal. Only `y` confirms.
 pub fn confirmed(ctx: &mut Context, warning: &str) -> Result<bool, CliError> {
     ctx.print(&format!("{warning}\nAre you sure you want to continue? [y/N] "))?;
     ctx.flush()?;

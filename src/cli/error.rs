@@ -1,4 +1,4 @@
-//! What can go wrong in a command, in the words the user reads, and the exit code it ends with.
+//! CLI errors and their user-facing messages.
 
 use std::io;
 use std::path::Path;
@@ -9,22 +9,19 @@ use super::machine::DATA_ROOT_DEFAULT;
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// The daemon refused; its own words.
+    /// An error response from the daemon.
     #[error("Error response from daemon: {message}")]
     Daemon {
-        /// The HTTP status.
         status: u16,
-        /// The daemon's words.
         message: String,
     },
-    /// No daemon answers at the socket.
+    /// No daemon is listening on the socket.
     #[error(
         "Cannot connect to the skep daemon at {host}. Is the daemon running?\n\
          {}, or name another socket with -H or SKEP_HOST.",
         how_to_start(.host)
     )]
     NotRunning {
-        /// The socket.
         host: String,
     },
     /// The socket may not be opened by this user.
@@ -33,10 +30,9 @@ pub enum CliError {
          Run the command with sudo, or join the group that owns the socket."
     )]
     Permission {
-        /// The socket.
         host: String,
     },
-    /// The host is in a form that is not spoken.
+    /// The host has an unsupported form.
     #[error("unable to parse docker host `{0}`: only unix:///PATH is supported")]
     BadHost(String),
     /// The connection broke while a request was under way.
@@ -44,52 +40,47 @@ pub enum CliError {
     Connection {
         /// Method and path.
         request: String,
-        /// What the kernel said.
         source: io::Error,
     },
-    /// The answer is not HTTP or not what the request asks for.
+    /// The response is not valid HTTP or has unexpected content.
     #[error("the daemon's answer to {request} cannot be read: {why}")]
     BadAnswer {
         /// Method and path.
         request: String,
-        /// What is wrong with it.
         why: String,
     },
-    /// Text that should be JSON.
+    /// The response is not valid JSON.
     #[error("the daemon's answer is not JSON: {0}")]
     BadJson(#[source] serde_json::Error),
-    /// A template that cannot be read or filled.
+    /// A `--format` template failed to parse or execute.
     #[error(transparent)]
     Template(#[from] super::template::TemplateError),
-    /// A local file.
+    /// Opening a local file failed.
     #[error("open {path}: {}", words(.source))]
     File {
-        /// The file.
         path: String,
-        /// What the kernel said.
         source: io::Error,
     },
-    /// Standard output or error is gone or full.
+    /// Writing to standard output or error failed.
     #[error("write to standard output: {0}")]
     Output(#[source] io::Error),
-    /// Standard input.
+    /// Reading standard input failed.
     #[error("read standard input: {0}")]
     Input(#[source] io::Error),
-    /// What was to be sent cannot be read.
+    /// Reading the source of an upload failed.
     #[error("read {what}: {}", words(.source))]
     Source {
         /// The file, or standard input.
         what: String,
-        /// What the kernel said.
         source: io::Error,
     },
-    /// A rule of the command line itself, in Docker's words.
+    /// An error detected by the CLI itself, printed as is.
     #[error("{0}")]
     Plain(String),
-    /// What ran ended with this status, and has said what there was to say.
+    /// Exit with a process's status and print nothing more.
     #[error("exit status {0}")]
     Status(u8),
-    /// Everything was told already.
+    /// The error was already printed.
     #[error("")]
     Told,
 }
@@ -118,13 +109,13 @@ fn how_to_start(host: &str) -> &'static str {
     }
 }
 
-/// An operating system error as Go words it: in lower case, without the number.
+/// Formats an OS error as Go does: lowercase, without the error number.
 fn words(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }
 
-/// A rule of the command line in Docker's words.
+/// Creates an error that prints `text` as is.
 pub fn plain(text: impl Into<String>) -> CliError {
     CliError::Plain(text.into())
 }

@@ -1,7 +1,7 @@
-//! `exec`: a process in a task's container with this terminal, or these streams, as its own.
+//! `exec`: runs a process in a task's container, attached to this terminal or these streams.
 //!
-//! This thread prints what the process says; one more sends what is typed, and the terminal's size
-//! when that changes. Both end with the command.
+//! The main thread prints the process's output. A second thread forwards input and terminal
+//! resizes. Both end with the command.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::net::Shutdown;
@@ -21,10 +21,10 @@ use super::service::environment;
 use crate::model::engine::exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
 use crate::model::engine::stream::{FRAME_HEADER, StdStream};
 
-/// Bytes moved at once.
+/// Size of the copy buffer.
 const COPY_BYTES: usize = 32 << 10;
 
-/// What a shell shows of a status that nobody knows.
+/// Exit code used when the process's status is unknown.
 const UNKNOWN: u8 = 255;
 
 /// Runs the process; its exit status is the command's.
@@ -59,7 +59,7 @@ pub fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
     let ended: ExecInspect = ctx.client.get(&format!("{path}/json"))?;
     match ended.exit_code {
         Some(0) => Ok(()),
-        // The user has left it, which a script must not take for its end.
+        // The user detached. Fail, so that a script does not mistake this for completion.
         None if ended.running => Err(plain("read escape sequence")),
         status => Err(CliError::Status(
             status.and_then(|status| u8::try_from(status).ok()).unwrap_or(UNKNOWN),
@@ -67,7 +67,7 @@ pub fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
     }
 }
 
-/// Carries both ways until the process has ended.
+/// Relays input and output until the process exits.
 fn talk(args: &Exec, ctx: &mut Context, path: &str, start: &ExecStart) -> Result<(), CliError> {
     let sizes = if args.tty { Some(resizes()?) } else { None };
     let (socket, mut said) = ctx.client.upgrade(&format!("{path}/start"), start)?;
@@ -86,7 +86,7 @@ fn talk(args: &Exec, ctx: &mut Context, path: &str, start: &ExecStart) -> Result
     heard
 }
 
-/// What a terminal is told, as it comes.
+/// Copies raw TTY output as it arrives.
 fn copy(said: &mut impl Read, ctx: &mut Context) -> Result<(), CliError> {
     let mut buffer = vec![0; COPY_BYTES];
     loop {
@@ -100,7 +100,7 @@ fn copy(said: &mut impl Read, ctx: &mut Context) -> Result<(), CliError> {
     }
 }
 
-/// Standard output and error, each to its own.
+/// Demultiplexes frames to standard output and standard error.
 fn frames(said: &mut impl Read, ctx: &mut Context) -> Result<(), CliError> {
     loop {
         let mut header = [0; FRAME_HEADER];
@@ -132,13 +132,13 @@ fn broken(source: io::Error) -> CliError {
     CliError::Connection { request: "exec".to_owned(), source }
 }
 
-/// Lines and characters of this terminal; nothing where there is none.
+/// This terminal's `[rows, columns]`; empty without a terminal.
 fn window() -> Vec<u16> {
     let size = tcgetwinsize(io::stdout()).or_else(|_none| tcgetwinsize(io::stdin()));
     size.map(|size| vec![size.ws_row, size.ws_col]).unwrap_or_default()
 }
 
-/// Tells when the terminal's size changes; threads that begin later are not disturbed by it.
+/// Returns a signalfd for `SIGWINCH`. Threads spawned later inherit the blocked signal.
 fn resizes() -> Result<SignalFd, CliError> {
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGWINCH);
@@ -147,7 +147,7 @@ fn resizes() -> Result<SignalFd, CliError> {
         .map_err(|error| CliError::Input(error.into()))
 }
 
-/// The terminal gives every key as it is typed. Dropped, it is as it was.
+/// Puts the terminal in raw mode and restores it on drop.
 struct Raw(Termios);
 
 impl Raw {
@@ -168,12 +168,12 @@ impl Drop for Raw {
     }
 }
 
-/// What the second thread has.
+/// The state of the input thread.
 struct Typing {
     socket: UnixStream,
     client: Client,
     path: String,
-    /// Standard input is the process's.
+    /// Whether standard input is forwarded to the process.
     reads: bool,
     sizes: Option<SignalFd>,
 }
@@ -212,19 +212,19 @@ impl Typing {
     }
 
     fn resize(&self) {
-        // One look is enough for all that came.
+        // Drain pending signals; one resize covers them all.
         while let Some(Ok(Some(_))) = self.sizes.as_ref().map(SignalFd::read_signal) {}
         if let [rows, cols] = window()[..]
             && self.client.post_empty(&format!("{}/resize?h={rows}&w={cols}", self.path)).is_err()
         {
-            // It has just ended.
+            // The process has just exited.
         }
     }
 
-    /// Sends what was typed, or that nothing follows.
+    /// Forwards available input, or signals EOF.
     fn pass(&mut self) {
         let mut buffer = vec![0; COPY_BYTES];
-        // Not through the buffer of the standard library: it would hold back what poll tells of.
+        // Bypass std's buffer, which would hold data that `poll` cannot see.
         let count = nix::unistd::read(io::stdin().as_fd(), &mut buffer).unwrap_or(0);
         if count == 0 || self.socket.write_all(&buffer[..count]).is_err() {
             self.reads = false;
@@ -234,7 +234,7 @@ impl Typing {
 
     fn close(&self) {
         if self.socket.shutdown(Shutdown::Write).is_err() {
-            // It has just ended.
+            // The process has just exited.
         }
     }
 }

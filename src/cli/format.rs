@@ -15,7 +15,7 @@ use crate::model::engine::Labels;
 /// One line of a list: its columns by their template names.
 pub type Row = Map<String, Value>;
 
-/// How a list looks.
+/// The default layout of a list command.
 #[derive(Clone, Copy, Debug)]
 pub struct Listing<'a> {
     /// Docker's template of the plain table: `{{.ID}}\t{{.Name}}`.
@@ -112,7 +112,7 @@ fn escape_labels(labels: Value) -> Value {
     labels.into_iter().map(label).collect()
 }
 
-/// `\t` and `\n` as people type them in a shell; inside of `{{…}}` they are the template's.
+/// Expands literal `\t` and `\n` outside `{{…}}`. The template parser handles those inside.
 fn unescape(text: &str) -> String {
     let mut out = String::new();
     for part in text.split_inclusive("}}") {
@@ -138,7 +138,7 @@ pub fn with_labels(mut row: Row, labels: &Labels) -> Row {
     row
 }
 
-/// Whether `inspect` is to print for people: by `--pretty`, or by a format of that name.
+/// Whether `inspect` should print human-readable output: `--pretty` or `--format pretty`.
 pub fn is_pretty(pretty: bool, format: Option<&str>) -> Result<bool, CliError> {
     match format.unwrap_or("") {
         "" => Ok(pretty),
@@ -151,8 +151,8 @@ pub fn is_pretty(pretty: bool, format: Option<&str>) -> Result<bool, CliError> {
     }
 }
 
-/// The text of `inspect` over objects of one type as the daemon sent them: an indented array, or each
-/// object on a line of its own through the template.
+/// Renders `inspect` output from raw JSON objects of one type: an indented array, or one template
+/// result per line.
 pub fn inspect(
     kind: &'static str,
     objects: &[String],
@@ -175,7 +175,8 @@ pub fn inspect(
     Ok(Rendered(out))
 }
 
-/// Asks for each object by its name: the text of those that are there, and the errors of the others.
+/// Fetches each object by name. Returns the rendered output and the errors for the names that
+/// failed.
 pub fn inspect_all(
     kind: &'static str,
     names: &[String],
@@ -193,13 +194,13 @@ pub fn inspect_all(
     Ok((inspect(kind, &found, format)?, errors))
 }
 
-/// Tells what was not there, behind what was.
+/// Prints the errors after the output, and fails if there are any.
 pub fn told(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
     errors.iter().try_for_each(|error| ctx.error(error))?;
     if errors.is_empty() { Ok(()) } else { Err(CliError::Told) }
 }
 
-/// Sets JSON text in lines with four blanks per level, keeping the order of its fields.
+/// Pretty-prints JSON with four-space indentation, preserving field order.
 #[must_use]
 pub fn indent(json: &str) -> String {
     let mut out = String::new();
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_a_list() {
+    fn renders_every_list_format() {
         assert_eq!(shown(None, false), "ID        NAME\n1         web\n");
         assert_eq!(shown(None, true), "1\n");
         let json = "{\"ID\":\"1\",\"Labels\":\"com.a.my-tier=x,y=z\",\"Name\":\"web\"}\n";
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_set_in_lines() {
+    fn json_is_pretty_printed() {
         let text = indent(r#"{"b": [1, {"x":"a:{\"},"}], "a": {}, "c":[ ]}"#);
         assert_eq!(
             text,
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_format_may_ask_for_what_people_read() {
+    fn format_pretty_selects_human_readable_output() {
         let asked = |pretty, format| is_pretty(pretty, format).map_err(|error| error.to_string());
         for (pretty, format, expected) in [
             (true, None, true),

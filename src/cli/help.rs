@@ -124,13 +124,13 @@ fn left(flag: &FlagInfo<'_>) -> String {
     }
 }
 
-/// Columns below which nothing is wrapped in a useful way.
+/// Minimum width at which wrapping is useful.
 const WRAP_MIN: usize = 24;
 
-/// Letters a line may run over when that saves a last line of its own.
+/// Characters by which a line may overflow to avoid a short last line.
 const SLOP: usize = 5;
 
-/// Wraps as pflag does: to `width` columns, lines behind the first indented.
+/// Wraps to `width` columns as pflag does, indenting every line after the first.
 fn wrap(indent: usize, width: usize, text: &str) -> String {
     let (indent, mut out) = if width < indent + WRAP_MIN {
         (16, format!("\n{}", " ".repeat(16)))

@@ -1,7 +1,8 @@
-//! `join @FILE`: the arguments of a join from a file, for images whose first boot joins by itself.
+//! `join @FILE`: reads the join arguments from a file, for OS images that join automatically on
+//! first boot.
 //!
-//! The file holds what would stand behind `skep join`, over as many lines as one likes and with `#`
-//! comments. What `join-token` prints will do, too.
+//! The file contains the arguments of `skep join`, on any number of lines and with `#` comments.
+//! The output of `join-token` is also accepted.
 
 use argh::{ArgsInfo, FromArgs};
 
@@ -12,10 +13,10 @@ use super::error::{CliError, plain};
 use super::text_input::{self, Problem, is_blank};
 use super::{argv, explain, parse};
 
-/// Width of what is told about it.
+/// Wrap width for error messages.
 const COLUMNS: usize = 80;
 
-/// Bytes of the file.
+/// Maximum file size.
 const BYTES_MAX: u64 = 64 << 10;
 
 /// The start of every join token.
@@ -26,7 +27,8 @@ const TYPOGRAPHIC: [char; 7] = ['–', '—', '“', '”', '„', '‘', '’']
 
 const REMEDY: &str = "save the output of 'skep join-token worker' in the file";
 
-/// The arguments, completed from the file that the manager's place names. The command line's own win.
+/// If the manager argument is `@FILE`, fills in the arguments from that file. Command-line flags
+/// take precedence.
 pub(super) fn complete(command: &mut Command) -> Result<(), CliError> {
     let (Command::Join(join) | Command::Swarm(Swarm { command: SwarmCommand::Join(join) })) =
         command
@@ -36,7 +38,7 @@ pub(super) fn complete(command: &mut Command) -> Result<(), CliError> {
     let Some(path) = join.manager.strip_prefix('@') else { return Ok(()) };
     let text = text_input::read(path, BYTES_MAX, in_comment)?;
     let kept = read(&text).map_err(|problem| problem.in_file(path))?;
-    // The token, or its file: one that is named here replaces both of the file's.
+    // `--token` or `--token-file` on the command line overrides both in the file.
     if join.token.is_none() && join.token_file.is_none() {
         if kept.token.is_none() && kept.token_file.is_none() {
             return Err(plain(format!("{path}: no token; pass --token, or {REMEDY}")));

@@ -1,4 +1,4 @@
-//! `check`, `upgrade` and `uninstall`: what concerns the machine and not the swarm.
+//! `check`, `upgrade` and `uninstall`: commands that act on the host rather than the swarm.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,10 @@ use super::{Hooks, Needed};
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::Info;
 
-/// Where the daemon's state is when nothing says otherwise.
+/// The daemon's default state directory.
 pub(super) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
-/// Prints what this machine has of what skep needs.
+/// Checks this host against skep's requirements and prints the results.
 pub fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     let info = ctx.client.get::<Info>("/info");
     // A running daemon holds its ports itself.
@@ -26,19 +26,20 @@ pub fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliEr
     if found.iter().any(|it| it.verdict == Needed::MISSING) { Err(CliError::Told) } else { Ok(()) }
 }
 
-/// Tells, before a daemon is started, what it would miss.
+/// Reports unmet requirements before a daemon is started.
 pub fn check_before_start(
     ctx: &mut Context,
     hooks: &Hooks,
     given: Option<&String>,
 ) -> Result<(), CliError> {
     let root = data_root(given.map(String::as_str));
-    // Who may not look may not start a daemon either, and is told so by that.
-    // A proxy goes on without its daemon, and has its port.
+    // Errors are ignored: a user who may not run the checks gets a permission error when the daemon
+    // starts. Ports are skipped on an existing node, whose proxy keeps its port while the daemon is
+    // down.
     let with_ports = !root.join("node/identity").exists();
     let mut found = (hooks.look_at_machine)(&root, with_ports).unwrap_or_default();
-    // The one that a swarm listens at is a flag, and looked at by itself. One machine alone does without the
-    // others; with more it would miss them.
+    // The swarm's listen port is configurable and checked separately. The other ports only cause
+    // warnings, because a single-node swarm does not need them.
     found.retain(|it| it.what != "port 2377/tcp");
     let ports = found.iter_mut().filter(|it| it.what.starts_with("port "));
     ports.filter(|it| it.verdict == Needed::MISSING).for_each(|it| it.verdict = Needed::POOR);
@@ -64,7 +65,7 @@ fn data_root(given: Option<&str>) -> PathBuf {
     PathBuf::from(given.unwrap_or(DATA_ROOT_DEFAULT))
 }
 
-/// Replaces the program of this machine's daemon by another.
+/// Replaces the daemon's binary on this host, or finalizes an upgrade.
 pub fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     let file = match (&args.file, args.finalize) {
         (Some(file), false) => file,
@@ -97,7 +98,7 @@ fn finalize_upgrade(ctx: &mut Context) -> Result<(), CliError> {
 /// Leaves the swarm and removes skep from this machine.
 pub fn uninstall(args: &Uninstall, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     let root = data_root(args.data_root.as_deref());
-    // What has left its swarm cannot come back: all that may be in the way is looked at before.
+    // Leaving the swarm is irreversible, so check all preconditions first.
     let runs = (hooks.check_uninstall)(&root).map_err(plain)?;
     if let Ok(info) = ctx.client.get::<Info>("/info")
         && Path::new(&info.docker_root_dir) != root
@@ -115,7 +116,7 @@ pub fn uninstall(args: &Uninstall, ctx: &mut Context, hooks: &Hooks) -> Result<(
     if !args.force && !confirmed(ctx, &warning)? {
         return Ok(());
     }
-    // A daemon that cannot start, as without its runc, cannot leave either.
+    // A daemon that cannot start, for example without runc, cannot leave either.
     if args.force && !runs && root.join("node/identity").exists() {
         ctx.error(
             "The daemon does not run, so the swarm is not told that this node is gone: remove it there \
@@ -128,8 +129,7 @@ pub fn uninstall(args: &Uninstall, ctx: &mut Context, hooks: &Hooks) -> Result<(
     ctx.line(&said)
 }
 
-/// Takes the node out of its swarm, if it is in one; false when the user would rather not, told what
-/// that does to the swarm.
+/// Leaves the swarm, if the node is in one. Returns false if the user declines after a warning.
 fn leave(force: bool, root: &Path, ctx: &mut Context) -> Result<bool, CliError> {
     match ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(force))) {
         Ok(_) => Ok(true),
@@ -140,7 +140,7 @@ fn leave(force: bool, root: &Path, ctx: &mut Context) -> Result<bool, CliError> 
             Ok(confirmed(ctx, &format!("WARNING! {}", message.trim_end()))?
                 && leave(true, root, ctx)?)
         }
-        // Only a daemon can end what still runs.
+        // Only a daemon can stop running tasks, so a stopped one is fine only outside a swarm.
         Err(CliError::NotRunning { .. }) if !root.join("node/identity").exists() => Ok(true),
         Err(error) => Err(error),
     }

@@ -1,8 +1,7 @@
-//! The command line: reads arguments, asks the daemon through its socket, prints what Docker prints.
+//! The CLI: parses arguments, calls the daemon over its socket and prints Docker-compatible output.
 //!
-//! It talks to the daemon by the Engine API only and keeps no state of its own. One thread, and one
-//! more for `exec`. What
-//! reaches outside that (starting a daemon, being one) comes in as [`Hooks`].
+//! It only uses the Engine API and keeps no state of its own. It runs on one thread, plus one for
+//! `exec`. Operations beyond that, such as starting or running a daemon, are injected as [`Hooks`].
 
 pub mod absent;
 pub mod age;
@@ -59,63 +58,62 @@ use argv::Stop;
 use context::{Context, columns, error_line};
 pub use error::CliError;
 
-/// Where the daemon listens when nothing says otherwise.
+/// The daemon's default socket.
 pub const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
 
-/// What the demo's machines are named after when nothing says otherwise.
+/// Default name prefix for the demo's machines.
 const DEMO_NAME: &str = "skep-demo";
 
 /// The environment variable that names the daemon's socket.
 pub const HOST_VARIABLE: &str = "SKEP_HOST";
 
-/// What the command line cannot do itself.
+/// Host operations that the CLI delegates to its caller.
 #[derive(Clone, Copy, Debug)]
 pub struct Hooks {
-    /// Starts a daemon and waits until it answers; an error says why it did not.
+    /// Starts a daemon and waits until it responds.
     pub start_daemon: fn(&StartOptions) -> Result<(), String>,
-    /// Whether addresses to advertise (`None` of who joins) and to listen at, each empty when none was
-    /// given, are such; an error says why not.
+    /// Validates the advertise address (`None` for a join) and the listen address. Each is empty if
+    /// not given.
     pub check_addresses: fn(Option<&str>, &str) -> Result<(), String>,
-    /// What this machine has of what a daemon with this data root needs, ports too where that is asked;
-    /// an error says why nobody can tell.
+    /// Checks the host's requirements for a daemon with this data root, optionally including ports.
     pub look_at_machine: fn(&Path, bool) -> Result<Vec<Needed>, String>,
-    /// Puts a program in the place of that of the daemon with this data root; says what it did.
+    /// Replaces the binary of the daemon with this data root. Returns a summary for the user.
     pub upgrade: fn(&Path, &Path) -> Result<String, String>,
-    /// Whether something of the daemon with this data root runs. An error says why [`Self::uninstall`]
-    /// cannot do its work. Changes nothing.
+    /// Whether any process of the daemon with this data root is running. Fails if
+    /// [`Self::uninstall`] could not proceed. Changes nothing.
     pub check_uninstall: fn(&Path) -> Result<bool, String>,
-    /// Removes the daemon with this data root, which is in no swarm, its data and its program; says what
-    /// it did.
+    /// Removes the data and binary of the daemon with this data root, which must not be in a swarm.
+    /// Returns a summary for the user.
     pub uninstall: fn(&Path) -> Result<String, String>,
-    /// Whether the machine is on its way down, as far as its service manager says.
+    /// Whether the service manager reports that the host is shutting down.
     pub is_stopping: fn() -> bool,
-    /// Is the daemon until it ends; gets the arguments behind `daemon` untouched.
+    /// Runs the daemon until it exits, with the arguments after `daemon`.
     pub run_daemon: fn(Vec<String>) -> ExitCode,
-    /// Shows the demo of this name, or removes what is left of it.
+    /// Runs the demo with this name, or cleans up after it.
     pub run_demo: fn(&str, bool) -> ExitCode,
 }
 
-/// Something that a daemon needs of its machine.
+/// The result of one host requirement check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Needed {
-    /// What it is.
+    /// The requirement's name.
     pub what: String,
     /// [`Self::OK`], [`Self::POOR`] or [`Self::MISSING`].
     pub verdict: &'static str,
-    /// What was found, or what is to be done.
+    /// What was found, or how to fix it.
     pub detail: String,
 }
 
 impl Needed {
-    /// It is there.
+    /// The requirement is met.
     pub const OK: &'static str = "ok";
-    /// Something does not work without it.
+    /// Some features will not work.
     pub const POOR: &'static str = "warning";
-    /// No daemon works without it.
+    /// The daemon cannot run.
     pub const MISSING: &'static str = "missing";
 }
 
-/// How `init` wants its daemon.
+/// Options for the daemon that `init` or `join` starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartOptions {
     /// The socket, as `unix:///run/skep/skep.sock`.
@@ -133,7 +131,7 @@ pub fn refuse_argument(arg: &std::ffi::OsStr) -> ExitCode {
     ExitCode::from(125)
 }
 
-/// Runs one command; `args` do not hold the program's name.
+/// Runs one command. `args` excludes the program name.
 pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
     if let [request, words @ ..] = args.as_slice()
         && request == completion::REQUEST
@@ -163,7 +161,7 @@ pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
     }
 }
 
-/// The daemon listens where the command line would look for it, unless its own arguments say where.
+/// Passes the CLI's host to the daemon, unless the daemon's own arguments set one.
 fn daemon_args(own: Vec<String>, given: Option<String>) -> Vec<String> {
     let says =
         |arg: &String| arg.starts_with("-H") || arg == "--host" || arg.starts_with("--host=");
@@ -249,7 +247,7 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
     done.and(flushed)
 }
 
-/// Tells why no command ran, in Docker's layout and with its exit code.
+/// Prints help or a usage error in Docker's layout and returns Docker's exit code.
 fn tell(stop: Stop) -> ExitCode {
     let (text, code) = explain(&stop, columns());
     if code == 0 && !matches!(stop, Stop::Group(_)) {
@@ -261,7 +259,7 @@ fn tell(stop: Stop) -> ExitCode {
     }
 }
 
-/// The text and the exit code; with code 0 the text is what was asked for.
+/// The text and exit code for `stop`. With code 0, the text is the requested output.
 fn explain(stop: &Stop, columns: usize) -> (String, u8) {
     match stop {
         Stop::Help(place) | Stop::Group(place) => (help::text(place, columns), 0),
@@ -301,7 +299,7 @@ fn printed(text: &str) -> ExitCode {
     }
 }
 
-/// Prints an error once. A reader that went away is no error.
+/// Prints an error unless it was already printed. A broken pipe counts as success.
 fn fail(error: &CliError) -> ExitCode {
     if let CliError::Output(source) = error
         && source.kind() == io::ErrorKind::BrokenPipe

@@ -1,4 +1,4 @@
-//! `network …`.
+//! The `network` subcommands.
 
 use super::args::network::{Create, Inspect, Ls, NetworkCommand, Prune, Rm};
 use super::client::encode;
@@ -12,7 +12,7 @@ use crate::model::engine::network::{
     Ipam, IpamConfig, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruneReport,
 };
 
-/// Characters of an id in a list.
+/// Length of a truncated ID in the list.
 const ID_CHARS: usize = 12;
 
 const LISTING: Listing<'_> = Listing {
@@ -32,7 +32,7 @@ const LISTING: Listing<'_> = Listing {
     ],
 };
 
-/// Before the network of published ports is removed; the words are Docker's, typing error included.
+/// Shown before removing the ingress network. The text is Docker's, including its typo.
 const INGRESS_WARNING: &str = "WARNING! Before removing the routing-mesh network, make sure all the \
     nodes in your swarm run the same docker engine version. Otherwise, removal may not be effective \
     and functionality of newly create ingress networks will be impaired.";
@@ -95,7 +95,7 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     format::told(ctx, &missing)
 }
 
-/// The text for a network that the daemon refuses; an error when it was not asked.
+/// The message for a daemon error about a network. Other errors are propagated.
 fn not_found(error: CliError, name: &str) -> Result<String, CliError> {
     match error {
         error if error.is_not_found() => Ok(format!("Error: No such network: {name}")),

@@ -1,4 +1,4 @@
-//! `node …`.
+//! The `node` subcommands.
 
 use std::fmt::{self, Write};
 
@@ -164,7 +164,7 @@ fn line(node: &Node, swarm: &SwarmInfo) -> Row {
     line
 }
 
-/// Whether a node's certificate hangs on the swarm's root.
+/// Whether a node's certificate was issued by the swarm's current root CA.
 fn tls_status(node: &TlsInfo, swarm: &SwarmInfo) -> &'static str {
     match swarm.cluster.as_ref().map(|cluster| &cluster.tls_info) {
         Some(root) if *root != TlsInfo::default() && *node != TlsInfo::default() => {

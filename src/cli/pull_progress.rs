@@ -1,7 +1,7 @@
-//! The progress of a pull or load: JSON lines of the daemon, one line of output per layer.
+//! Renders the daemon's JSON progress stream for a pull or load, one line per layer.
 //!
-//! On a terminal a layer's line is drawn over; on a pipe each change of status is a line, sizes are
-//! left out.
+//! On a terminal, each layer's line is redrawn in place. On a pipe, each status change prints a
+//! line, without sizes.
 
 use std::io::{BufRead, BufReader, Read};
 
@@ -12,13 +12,13 @@ use crate::base::escape;
 use crate::base::units::human_size;
 use crate::model::engine::stream::ProgressMessage;
 
-/// Bytes of one line of progress.
+/// Maximum size of one progress message.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
-/// Columns that a line with a bar needs.
+/// Minimum terminal width for a progress bar.
 const BAR_COLUMNS: usize = 110;
 
-/// Shows a stream up to its end; an error in it is the command's.
+/// Renders the stream until it ends. An error message in the stream fails the command.
 pub fn show(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<(), CliError> {
     let mut body = BufReader::new(body);
     let mut lines: Vec<(String, String)> = Vec::new();
@@ -111,7 +111,7 @@ fn bar(message: &ProgressMessage, columns: usize) -> String {
     format!("[{}>{}] {sizes}", "=".repeat(full), " ".repeat(50 - full.min(50)))
 }
 
-/// A reference with the registry that is meant: `nginx:1` is `docker.io/library/nginx:1`.
+/// The fully qualified reference: `nginx:1` becomes `docker.io/library/nginx:1`.
 #[must_use]
 pub fn canonical(image: &str) -> String {
     match image.split_once('/') {

@@ -1,4 +1,4 @@
-//! Filters in the Engine API's form, and the few look-ups that many commands share.
+//! Engine API filters, and lookups and text helpers shared by many commands.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,25 @@ use crate::model::engine::system::Info;
 pub struct Filters(BTreeMap<String, BTreeMap<String, bool>>);
 
 impl Filters {
-    /// From `-f key=value` as often as it was given.
+    /// Builds filters from repeated `-f key=value` flags.
     #[must_use]
     pub fn new(given: &[Filter]) -> Self {
         given.iter().fold(Self::default(), |filters, (key, value)| filters.with(key, value))
     }
 
-    /// One more.
+    /// Adds a filter.
     #[must_use]
     pub fn with(mut self, key: &str, value: &str) -> Self {
         self.0.entry(key.to_owned()).or_default().insert(value.to_owned(), true);
         self
     }
 
-    /// The values of one key; they are removed.
+    /// Removes a key and returns its values.
     pub fn take(&mut self, key: &str) -> Vec<String> {
         self.0.remove(key).unwrap_or_default().into_keys().collect()
     }
 
-    /// `?filters=…` behind a path, or `&filters=…` where there is a query.
+    /// Appends the `filters` query parameter to `path`.
     pub fn on(&self, path: &str) -> Result<String, CliError> {
         if self.0.is_empty() {
             return Ok(path.to_owned());
@@ -41,20 +41,20 @@ impl Filters {
     }
 }
 
-/// The id of the node that answers, for `self`; any other name is returned as it is.
+/// Resolves `self` to the local node's ID. Other names are returned unchanged.
 pub fn node_reference(client: &Client, name: &str) -> Result<String, CliError> {
     if name != "self" {
         return Ok(name.to_owned());
     }
     let info: Info = client.get("/info")?;
     if info.swarm.node_id.is_empty() {
-        // Asking for any node makes the daemon say why there is none.
+        // A node request makes the daemon report why there is no node ID.
         client.get_text("/nodes/self")?;
     }
     Ok(info.swarm.node_id)
 }
 
-/// An image without its digest, where it has a tag: as tables show it.
+/// Strips the digest from a tagged image, for tables.
 #[must_use]
 pub fn tagged(image: &str) -> &str {
     match image.split_once('@') {
@@ -69,7 +69,7 @@ pub fn has_tag(name: &str) -> bool {
     name.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
-/// At most `length` letters, the last one `…` where something was cut.
+/// Truncates to `length` characters, ending in `…` if truncated.
 #[must_use]
 pub fn ellipsis(text: &str, length: usize) -> String {
     if text.chars().count() <= length {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_are_hidden_only_behind_tags() {
+    fn digest_is_hidden_only_if_there_is_a_tag() {
         assert_eq!(tagged("h:5000/web:1@sha256:ab"), "h:5000/web:1");
         assert_eq!(tagged("h:5000/web@sha256:ab"), "h:5000/web@sha256:ab");
         assert_eq!(

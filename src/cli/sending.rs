@@ -1,27 +1,27 @@
-//! The progress of an archive on its way to the daemon: one line that is drawn over, on a terminal
-//! alone, and gone at the end. What the daemon makes of it, `pull_progress` shows.
+//! Upload progress for an archive: one line that is redrawn in place on a terminal and erased at
+//! the end. `pull_progress` renders the daemon's response.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use crate::base::units::human_size;
 
-/// Time between two looks of the line.
+/// Redraw interval.
 const REDRAWN: Duration = Duration::from_millis(200);
 
-/// Reads what another reads and tells on `screen` how much that was.
+/// A reader adapter that reports the bytes read on `screen`.
 pub(super) struct Sending<R, W> {
     from: R,
     screen: W,
     sent: u64,
-    /// Bytes in all, where that is known.
+    /// Total size, if known.
     total: Option<u64>,
     drawn: Instant,
     is_drawn: bool,
 }
 
 impl<R: Read, W: Write> Sending<R, W> {
-    /// Nothing is drawn for what is sent at once.
+    /// An upload that finishes within one redraw interval draws nothing.
     pub(super) fn new(from: R, screen: W, total: Option<u64>) -> Self {
         Self { from, screen, sent: 0, total, drawn: Instant::now(), is_drawn: false }
     }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_tells_how_much_was_sent_and_goes() {
+    fn progress_line_shows_bytes_sent_and_is_erased() {
         let mut screen = Vec::new();
         let mut sending = Sending::new(&[7u8; 3_000][..], &mut screen, Some(4_000));
         sending.drawn = Instant::now().checked_sub(REDRAWN).unwrap();

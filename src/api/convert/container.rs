@@ -1,4 +1,4 @@
-//! The template of a service's tasks, towards the client.
+//! Converts a service's task template to Engine API JSON.
 
 use crate::model::engine::container_spec as json;
 use crate::model::engine::task as task_json;
@@ -10,7 +10,6 @@ use crate::model::service::{
 
 use super::{container_options, int, nanos, node, payload};
 
-/// What each task runs.
 #[must_use]
 pub fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
     task_json::TaskSpec {
@@ -41,8 +40,9 @@ pub fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
     }
 }
 
-/// The word for what its node does with a task that it may not keep; none where that is what every task has. One
-/// that is there stays when the device or what is reserved goes: nobody has said that the task may run twice.
+/// The `OnDisconnect` value to report; empty for `keep` where that is the default. `stop` is always
+/// explicit, so it survives an update that removes the device or the reservation: the user has not
+/// agreed that the task may run twice.
 fn on_disconnect(spec: &TaskSpec) -> &'static str {
     let usual = OnDisconnect::usual(&spec.container, &spec.resources);
     match (spec.on_disconnect, usual) {

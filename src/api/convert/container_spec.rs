@@ -1,4 +1,4 @@
-//! The container of a service's tasks from the client, parsed.
+//! Parses and validates the `ContainerSpec` that a client sends with a service.
 
 use std::net::IpAddr;
 
@@ -11,13 +11,13 @@ use crate::model::service::{
     ContainerSpec, Device, Dns, HOST_GATEWAY, Health, Mount, MountKind, Propagation, Ulimit,
 };
 
-/// Shortest time of a health check, in nanoseconds.
+/// Minimum for any health check duration, in nanoseconds.
 const HEALTH_NANOS_MIN: i64 = 1_000_000;
 
-/// Parses the container's part.
+/// Converts a container spec from JSON to the model.
 ///
 /// # Errors
-/// With Docker's text for the first thing that is wrong.
+/// With Docker's message for the first invalid field.
 pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
     refuse_unknown(&spec)?;
     refuse_zero_bytes(&spec)?;
@@ -69,7 +69,7 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
     })
 }
 
-/// What would be lost in silence otherwise.
+/// Rejects unsupported settings that would otherwise be silently ignored.
 fn refuse_unknown(spec: &json::ContainerSpec) -> Result<(), ApiError> {
     if !matches!(spec.isolation.as_str(), "" | "default") {
         return Err(invalid(format!("invalid isolation mode: {}", spec.isolation)));
@@ -77,7 +77,7 @@ fn refuse_unknown(spec: &json::ContainerSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The kernel's texts end at a zero byte: what follows would be cut off unseen.
+/// Rejects NUL bytes, at which the kernel would silently truncate the string.
 fn refuse_zero_bytes(spec: &json::ContainerSpec) -> Result<(), ApiError> {
     let single = [&spec.image, &spec.hostname, &spec.dir, &spec.user, &spec.stop_signal];
     let lists = [&spec.command, &spec.args, &spec.env, &spec.groups, &spec.hosts];
@@ -146,7 +146,7 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
     Ok(Mount { target, read_only, kind, create_source, driver_options, tmpfs_options })
 }
 
-/// What `bind-recursive` says, by Docker's rules of what goes together.
+/// Parses the `bind-recursive` options, with Docker's rules for valid combinations.
 fn bind_kind(
     source: String,
     read_only: bool,
@@ -189,7 +189,7 @@ fn propagation(text: &str) -> Result<Propagation, ApiError> {
     })
 }
 
-/// A line of `/etc/hosts`; Docker leaves out in silence what is none.
+/// Validates an `/etc/hosts` entry. Docker silently drops invalid ones.
 fn host(line: String) -> Result<String, ApiError> {
     let mut words = line.split_whitespace();
     let address = words.next().unwrap_or("");
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_mounts_cannot_do_is_refused_in_words() {
+    fn invalid_mount_options_are_rejected_by_name() {
         let plain = json::Mount { r#type: "bind".to_owned(), ..json::Mount::default() };
         assert!(mount(plain.clone()).is_ok());
         let create = json::BindOptions { create_mountpoint: true, ..json::BindOptions::default() };
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_below_is_as_asked_or_refused() {
+    fn recursive_read_only_options_round_trip_or_are_rejected() {
         let asked = |read_only, writable, forced, change: fn(&mut json::BindOptions)| {
             let mut bind = json::BindOptions {
                 read_only_non_recursive: writable,

@@ -1,4 +1,4 @@
-//! Images, towards the client.
+//! Converts images to Engine API JSON.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::model::engine::{Empty, Labels};
 
 use super::int;
 
-/// A line of the list.
+/// An entry of the image list.
 #[must_use]
 pub fn summary(image: &ImageRecord) -> json::ImageSummary {
     json::ImageSummary {
@@ -26,12 +26,12 @@ pub fn summary(image: &ImageRecord) -> json::ImageSummary {
     }
 }
 
-/// Seconds since 1970 of an RFC 3339 time; 0 where the image's maker wrote something else.
+/// Converts an RFC 3339 time to Unix seconds; 0 if it does not parse.
 fn seconds(time: &str) -> i64 {
     time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second)
 }
 
-/// What only the image's own configuration knows.
+/// Fields that are only stored in the image's config blob.
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
 struct Extra {
@@ -40,10 +40,10 @@ struct Extra {
     docker_version: Option<String>,
 }
 
-/// Everything about an image; `configuration` is its own, where it is kept.
+/// The response to an image inspect. `configuration` is the raw config blob, if stored.
 #[must_use]
 pub fn inspect(image: &ImageRecord, configuration: Option<&[u8]>) -> json::ImageInspect {
-    // A configuration that is no longer JSON only leaves these texts empty.
+    // An unparsable config blob only leaves these fields empty.
     let extra: Extra =
         configuration.and_then(|bytes| serde_json::from_slice(bytes).ok()).unwrap_or_default();
     let config = &image.config;
@@ -104,7 +104,7 @@ pub fn removed(step: &Removed) -> json::ImageDelete {
     }
 }
 
-/// What a registry says about an image.
+/// The response to a distribution inspect: the registry's descriptor and platforms.
 #[must_use]
 pub fn distribution(found: &Distribution) -> json::DistributionInspect {
     json::DistributionInspect {
@@ -126,13 +126,13 @@ pub fn distribution(found: &Distribution) -> json::DistributionInspect {
     }
 }
 
-/// A line of a pull's progress.
+/// One progress message of a pull.
 #[must_use]
 pub fn progress(event: &PullEvent) -> ProgressMessage {
     ProgressMessage {
         status: event.status.clone(),
         id: event.id.clone().unwrap_or_default(),
-        // Clients draw a bar where this is, even an empty one.
+        // Clients draw a progress bar whenever this field is present, even if it is empty.
         progress_detail: event
             .progress
             .map(|(done, all)| ProgressDetail { current: int(done), total: int(all) }),
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_of_images() {
+    fn creation_time_converts_to_unix_seconds() {
         assert_eq!(seconds("1970-01-01T00:01:00Z"), 60);
         assert_eq!(seconds("2026-11-22T10:00:00.123456789+01:00"), 1_795_338_000);
         assert_eq!(seconds("yesterday"), 0);

@@ -1,7 +1,7 @@
-//! Between the model's types and the JSON of the Engine API.
+//! Conversions between the model's types and Engine API JSON.
 //!
-//! Towards the client nothing can fail; from the client everything is parsed into types that are
-//! legal, or refused with Docker's words.
+//! Conversion to JSON cannot fail. Client input is parsed into validated types, or rejected with
+//! Docker's error message.
 
 pub mod container;
 mod container_options;
@@ -17,7 +17,7 @@ pub mod task;
 
 use crate::base::time::Span;
 
-/// A count as the JSON's signed number; what does not fit is the largest.
+/// Converts to the API's signed integer, saturating at `i64::MAX`.
 #[must_use]
 pub fn int(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)

@@ -1,4 +1,4 @@
-//! Networks, towards the client.
+//! Converts networks to Engine API JSON.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +14,16 @@ use crate::model::task::{Address, Task, TaskState};
 /// The only driver.
 pub const DRIVER: &str = "overlay";
 
-/// Whether a user means the node's own network.
+/// Whether `typed` is the name or ID of the host network.
 #[must_use]
 pub fn is_host(typed: &str) -> bool {
     typed == "host" || typed == HOST.to_string()
 }
 
-/// A network as a list shows it.
+/// An entry of the network list.
 #[must_use]
 pub fn network(network: &Network) -> json::NetworkResource {
-    // Docker's has its name on each node for itself.
+    // In Docker, the gateway bridge is a node-local network.
     let (scope, driver) =
         if network.name == GWBRIDGE { ("local", "bridge") } else { ("swarm", DRIVER) };
     json::NetworkResource {
@@ -56,7 +56,8 @@ fn ipam(network: &Network) -> json::IpamConfig {
     }
 }
 
-/// A network with who is on it: this node's containers, the nodes, and where `verbose` the services.
+/// A network with its members: this node's containers, the peer nodes and, if `verbose`, the
+/// services.
 #[must_use]
 pub fn detailed(of: &Network, view: &View, verbose: bool) -> json::NetworkResource {
     let tasks = || view.tasks.iter().filter_map(|task| Some((&**task, running_at(task, of.id)?)));
@@ -97,7 +98,7 @@ pub fn detailed(of: &Network, view: &View, verbose: bool) -> json::NetworkResour
     }
 }
 
-/// Where a task that runs is on a network.
+/// A running task's address on `network`.
 fn running_at(task: &Task, network: NetworkId) -> Option<&Address> {
     let runs = task.status.state == TaskState::Running;
     task.addresses.iter().find(|address| runs && address.network == network)
@@ -139,8 +140,8 @@ pub fn cidr(address: &Address, view: &View) -> String {
     format!("{}/{}", address.address, network.map_or(32, |network| network.subnet.prefix))
 }
 
-/// An address of a task with its network; none for the way to the outside, which is no network of the
-/// swarm in Docker's eyes: clients take the first one for where the task is reached.
+/// A task's address with its network. `None` for the gateway bridge, which Docker does not treat as
+/// a swarm network: clients use the first attachment as the task's address.
 #[must_use]
 pub fn attachment(address: &Address, view: &View) -> Option<json_task::NetworkAttachment> {
     let network = view.networks.iter().find(|network| network.id == address.network);

@@ -1,4 +1,4 @@
-//! Nodes and the cluster, towards the client.
+//! Converts nodes and the cluster to Engine API JSON.
 
 use crate::api::errors::ApiError;
 use crate::base::base64;
@@ -20,7 +20,7 @@ use crate::model::resource::Generic;
 
 use super::int;
 
-/// Docker's defaults: clients print them, nothing here is tuned by them.
+/// Docker's Raft defaults. They are only reported to clients and configure nothing.
 pub const RAFT: RaftConfig = RaftConfig {
     keep_old_snapshots: Some(0),
     snapshot_interval: 10_000,
@@ -29,19 +29,17 @@ pub const RAFT: RaftConfig = RaftConfig {
     heartbeat_tick: 1,
 };
 
-/// Where nodes pass connections on to each other.
+/// Port of the tunnel over which nodes forward connections to each other.
 pub(in crate::api) const DATA_PATH_PORT: u32 = hop::PORT as u32;
 
-/// Drivers of container logs, in the order of their names.
+/// Supported log drivers, sorted by name.
 pub const LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
 
-/// Drivers of networks.
 pub const NETWORK_DRIVERS: &[&str] = &["bridge", "host", "null", "overlay"];
 
-/// Drivers of volumes.
 pub const VOLUME_DRIVERS: &[&str] = &["local"];
 
-/// A node. `tls_info` is what its certificate hangs on.
+/// Converts a node. `tls_info` describes the CA that issued its certificate.
 #[must_use]
 pub fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo) -> json::Node {
     let description = &node.description;
@@ -92,7 +90,7 @@ pub fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo) -> js
         manager_status: node.manager.as_ref().map(|addr| json::ManagerStatus {
             leader: Some(node.id) == view.leader,
             reachability: match state {
-                // It does not help the others to a majority yet.
+                // The manager is not a Raft voter yet, so it does not count towards quorum.
                 NodeState::Ready if !view.voters.contains(&node.id) => "unknown",
                 NodeState::Unknown => "unknown",
                 NodeState::Ready => "reachable",
@@ -121,10 +119,10 @@ const fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// What a client calls a role.
+/// Parses a role name.
 ///
 /// # Errors
-/// 400 for what is none.
+/// 400 for an unknown role.
 pub fn role(name: &str) -> Result<Role, ApiError> {
     match name.to_ascii_lowercase().as_str() {
         "worker" => Ok(Role::Worker),
@@ -133,10 +131,10 @@ pub fn role(name: &str) -> Result<Role, ApiError> {
     }
 }
 
-/// What a client calls an availability; nothing means active.
+/// Parses an availability. An empty string means active.
 ///
 /// # Errors
-/// 400 for what is none.
+/// 400 for an unknown availability.
 pub fn availability(name: &str) -> Result<Availability, ApiError> {
     match name.to_ascii_lowercase().as_str() {
         "" | "active" => Ok(Availability::Active),
@@ -146,7 +144,7 @@ pub fn availability(name: &str) -> Result<Availability, ApiError> {
     }
 }
 
-/// A resource that only users know.
+/// Converts a user-defined (generic) resource.
 #[must_use]
 pub fn generic(resource: &Generic) -> GenericResource {
     match resource {
@@ -161,7 +159,7 @@ pub fn generic(resource: &Generic) -> GenericResource {
     }
 }
 
-/// A counted resource.
+/// A discrete generic resource.
 #[must_use]
 pub fn counted(kind: &str, count: u64) -> GenericResource {
     let counted = DiscreteGenericResource { kind: kind.to_owned(), value: int(count) };
@@ -180,7 +178,7 @@ fn machine(arch: &str, variant: &str) -> String {
     }
 }
 
-/// What the cluster's certificates hang on.
+/// Describes the cluster's root CA.
 #[must_use]
 pub fn tls_info(tokens: &Tokens) -> TlsInfo {
     TlsInfo {
@@ -190,7 +188,7 @@ pub fn tls_info(tokens: &Tokens) -> TlsInfo {
     }
 }
 
-/// The cluster as the store has it: without its trust and without its lock.
+/// Converts the stored cluster object. CA details and autolock settings are left unset.
 #[must_use]
 pub fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
     Swarm {

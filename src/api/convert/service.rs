@@ -1,4 +1,4 @@
-//! Services, towards the client.
+//! Converts services to Engine API JSON.
 
 use crate::daemon::handle::View;
 use crate::model::engine::service as json;
@@ -13,7 +13,7 @@ use crate::model::task::{Address, TaskState};
 
 use super::{container, nanos, network};
 
-/// A service, without numbers of tasks.
+/// Converts a service, without task counts.
 #[must_use]
 pub fn service(service: &Service, view: &View) -> json::Service {
     json::Service {
@@ -41,7 +41,6 @@ fn virtual_ip(vip: &Address, view: &View) -> json::VirtualIp {
     json::VirtualIp { network_id: vip.network.to_string(), addr: network::cidr(vip, view) }
 }
 
-/// A spec as clients read it.
 #[must_use]
 pub fn spec(spec: &ServiceSpec) -> json::ServiceSpec {
     json::ServiceSpec {
@@ -74,7 +73,7 @@ fn mode(mode: Mode) -> json::ServiceMode {
     out
 }
 
-/// The word for a mode in filters.
+/// The name of a mode in list filters.
 #[must_use]
 pub const fn mode_name(mode: Mode) -> &'static str {
     match mode {
@@ -85,7 +84,7 @@ pub const fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// Numbers of tasks. What ran on a node that is down does not count as running.
+/// Task counts. Tasks on a node that is down do not count as running.
 #[must_use]
 pub fn status(service: &Service, view: &View) -> json::ServiceStatus {
     let tasks = || view.tasks.iter().filter(|task| task.service == service.id);
@@ -96,7 +95,7 @@ pub fn status(service: &Service, view: &View) -> json::ServiceStatus {
         task.status.state == TaskState::Running && !task.node.is_some_and(|it| down.contains(&it))
     });
     let wanted = tasks().filter(|task| task.is_wanted()).count();
-    // Of a job, only its last run counts.
+    // For a job, only the latest iteration counts.
     let run = service.job.map_or(0, |job| job.iteration);
     let of_run = || tasks().filter(|task| task.job_iteration == run);
     let under_way = of_run().filter(|task| task.is_active()).count();
@@ -166,7 +165,6 @@ fn endpoint(spec: &ServiceSpec) -> json::EndpointSpec {
     }
 }
 
-/// A published port.
 #[must_use]
 pub fn port(port: &Port) -> json::PortConfig {
     let (source, proxy_protocol) = match port.source {
@@ -197,7 +195,7 @@ pub fn port(port: &Port) -> json::PortConfig {
     }
 }
 
-/// Says what holds where the spec is silent.
+/// Fills unset fields with their defaults.
 pub fn insert_defaults(spec: &mut json::ServiceSpec) {
     let default = update_config(&UpdateConfig::default());
     spec.update_config.get_or_insert_with(|| default.clone());
@@ -217,7 +215,7 @@ mod tests {
     use crate::model::sample;
 
     #[test]
-    fn what_ran_on_a_node_that_is_down_runs_no_more() {
+    fn tasks_on_a_down_node_do_not_count_as_running() {
         let service = sample::objects().into_iter().find_map(|object| match object {
             Object::Service(service) => Some(service),
             _ => None,

@@ -1,7 +1,7 @@
-//! A service's specification from the client, parsed into one that is legal.
+//! Parses and validates the service spec that a client sends.
 //!
-//! What Docker knows and this program does not is refused, never dropped: a task must not run with
-//! less than its owner asked for.
+//! Docker features that skep does not support are rejected, never ignored: a task must not run with
+//! less than the user requested.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::model::spec_check::ValidSpec;
 /// Parses a specification; networks are looked up among `networks`.
 ///
 /// # Errors
-/// With Docker's text for the first thing that is wrong.
+/// With Docker's message for the first invalid field.
 pub fn parse(spec: json::ServiceSpec, networks: &[Arc<Network>]) -> Result<ValidSpec, ApiError> {
     let name = Name::new(&spec.name).map_err(|bad| invalid(bad.to_string()))?;
     let mut template = spec.task_template;
@@ -47,12 +47,12 @@ pub fn parse(spec: json::ServiceSpec, networks: &[Arc<Network>]) -> Result<Valid
     parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
 }
 
-/// 400 in the words of swarm's own checks.
+/// A 400 error formatted like swarmkit's validation errors.
 pub(in crate::api) fn invalid(text: impl AsRef<str>) -> ApiError {
     ApiError::invalid(format!("rpc error: code = InvalidArgument desc = {}", text.as_ref()))
 }
 
-/// A span of nanoseconds that must not be negative.
+/// Parses a non-negative duration in nanoseconds.
 pub(super) fn span(nanos: i64, what: &str) -> Result<Span, ApiError> {
     let nanos =
         u64::try_from(nanos).map_err(|_negative| invalid(format!("{what} cannot be negative")))?;
@@ -240,7 +240,8 @@ fn port(port: json::PortConfig) -> Result<Port, ApiError> {
     })
 }
 
-/// Whom the tasks see: behind a port of their own node the client itself, as with Docker.
+/// Parses which source address tasks see. A host-mode port defaults to the client's address, as in
+/// Docker.
 fn source(mode: PublishMode, source: &str, proxy_protocol: &str) -> Result<Source, ApiError> {
     Ok(match (source, proxy_protocol) {
         ("", "") => Source::usual(mode),
@@ -318,7 +319,7 @@ fn placement(given: task_json::Placement) -> Result<Placement, ApiError> {
     })
 }
 
-/// Clients send Go's names; a few send the kernel's.
+/// Normalizes kernel architecture names, which a few clients send, to Go's names.
 fn architecture(name: String) -> String {
     match name.as_str() {
         "x86_64" => "amd64".to_owned(),
@@ -334,7 +335,7 @@ mod tests {
     use crate::api::convert::container;
 
     #[test]
-    fn a_task_with_a_device_and_a_reserved_piece_stops_where_nobody_is_heard() {
+    fn task_with_device_and_generic_resource_stops_on_disconnect_by_default() {
         let device = r#""Devices": [{"PathOnHost": "/dev/x", "PathInContainer": "/dev/x"}]"#;
         let piece = r#""Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}]}"#;
         for (device, piece, asked, expected) in [
@@ -351,7 +352,7 @@ mod tests {
             );
             let parsed = task(serde_json::from_str(&text).unwrap(), &[]).unwrap();
             assert_eq!(parsed.on_disconnect, expected, "{text}");
-            // A client that sends back what it was shown changes nothing.
+            // Sending an inspected spec back must not change it.
             assert_eq!(task(container::task_spec(&parsed), &[]).unwrap(), parsed, "{text}");
         }
         let odd = task_json::TaskSpec {
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_driver_that_nodes_do_not_have_is_refused() {
+    fn unsupported_log_driver_is_rejected() {
         let asked = |name: &str| {
             let spec = task_json::TaskSpec {
                 container_spec: Some(Default::default()),
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_py_writes_its_modes_small() {
+    fn lowercase_mode_keys_from_docker_py_are_accepted() {
         for (text, expected) in [
             (r#"{"replicated": {"Replicas": 5}}"#, Mode::Replicated { replicas: 5 }),
             (r#"{"global": {}}"#, Mode::Global),

@@ -1,4 +1,4 @@
-//! Tasks, towards the client.
+//! Converts tasks to Engine API JSON.
 
 use crate::daemon::handle::View;
 use crate::model::engine::Version;
@@ -16,7 +16,6 @@ pub fn name(task: &Task) -> String {
     }
 }
 
-/// A task.
 #[must_use]
 pub fn task(task: &Task, view: &View) -> json::Task {
     let status = &task.status;

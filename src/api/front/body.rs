@@ -1,9 +1,9 @@
-//! A request's body, however its end is told. Pure.
+//! Decodes a request body in any framing (none, `Content-Length` or chunked). No I/O.
 
 use super::chunk::{BadChunk, ChunkDecoder};
 use super::head::Framing;
 
-/// A body on its way.
+/// Decoder state for one body.
 #[derive(Debug)]
 pub(super) struct Body {
     framing: Framing,
@@ -16,11 +16,11 @@ impl Body {
         Self { framing, decoder: ChunkDecoder::default(), taken: 0 }
     }
 
-    /// Moves what `buffer` has of it to the end of `out`, without chunks; true when nothing of it is to
-    /// come any more.
+    /// Moves body bytes from `buffer` to the end of `out`, removing chunk framing. Returns true
+    /// once the body is complete.
     ///
     /// # Errors
-    /// When it should come in chunks and does not.
+    /// If the chunked encoding is malformed.
     pub(super) fn take(
         &mut self,
         buffer: &mut Vec<u8>,
@@ -46,7 +46,7 @@ impl Body {
         })
     }
 
-    /// Bytes of it that were taken.
+    /// Payload bytes decoded so far.
     pub(super) const fn taken(&self) -> u64 {
         self.taken
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_a_body_is_left() {
+    fn bytes_after_the_body_stay_in_the_buffer() {
         for (framing, text, wanted) in [
             (Framing::None, "next", ""),
             (Framing::Length(5), "hellonext", "hello"),

@@ -1,17 +1,16 @@
-//! The chunked transfer coding (RFC 9112 section 7.1). Pure.
+//! Decodes the chunked transfer coding (RFC 9112 section 7.1). No I/O.
 
 /// Longest chunk extension and longest trailer section, in bytes.
 const EXTRAS_BYTES_MAX: u32 = 4 << 10;
 
-/// Most digits of a chunk's size: more than 2^60 bytes are nonsense.
+/// Maximum hex digits in a chunk size, which limits it to 2^60 bytes.
 const SIZE_DIGITS_MAX: u32 = 15;
 
-/// The bytes are not chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed chunked encoding")]
 pub(super) struct BadChunk;
 
-/// Takes chunks apart, however they are cut.
+/// Incremental decoder. Input may be split at any byte.
 #[derive(Clone, Debug)]
 pub(super) struct ChunkDecoder {
     state: State,
@@ -47,9 +46,6 @@ impl ChunkDecoder {
 
     /// Reads from `input` until it is used up or the body has ended; payload is appended to `out`.
     /// Returns how many bytes were used.
-    ///
-    /// # Errors
-    /// When the bytes are not chunks.
     pub(super) fn decode(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<usize, BadChunk> {
         let mut used = 0;
         while used < input.len() && self.state != State::Done {
@@ -135,7 +131,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn where_the_bytes_are_cut_does_not_matter(
+        fn decoding_is_independent_of_input_splits(
             parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..40), 0..6),
             cut in 1usize..9,
         ) {
@@ -155,7 +151,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_break_it(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             prop_assert_eq!(all(&bytes), all(&bytes));
         }
     }

@@ -1,6 +1,5 @@
-//! The connection of a client that runs a process in a container: its request is answered once, then
-//! both sides talk until the process has ended. Nothing here waits for a client that does not read,
-//! but its process does.
+//! Serves `POST /exec/{id}/start`: sends one response head, then streams in both directions until
+//! the process exits. A client that does not read blocks only its own process.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -26,22 +25,22 @@ use crate::model::engine::exec::ExecStart;
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
 use crate::model::peer::{EXEC_BYTES_MAX, ExecFailure, ExecWord};
 
-/// Bytes of the request's body.
+/// Maximum size of the request body.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// A client that is there may read as late as it likes.
+/// Effectively no write timeout: a connected client may read as slowly as it likes.
 const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// First API version whose frames have a `Content-Type` of their own.
+/// First API version with a separate `Content-Type` for multiplexed streams.
 const MULTIPLEXED_SINCE: u16 = 42;
 
-/// The process that `POST /exec/{id}/start` is to start.
+/// The exec ID, if the request is `POST /exec/{id}/start`.
 pub(super) fn started(head: &RequestHead) -> Option<&str> {
     let id = head.plain_path().strip_prefix("/exec/")?.strip_suffix("/start")?;
     (head.method == "POST").then_some(id)
 }
 
-/// Starts a process and carries its streams.
+/// Starts an exec and relays its streams.
 pub(super) async fn exec(
     stream: &Async<UnixStream>,
     buffer: &mut Vec<u8>,
@@ -91,14 +90,14 @@ pub(super) async fn exec(
         }
         Ended::Left => leave(id, control, said, shared).await,
         Ended::With(status) => api.execs.ended(id, status),
-        // Dropping the line hangs the process up.
+        // Dropping the channels hangs up the process.
         Ended::Gone => api.execs.ended(id, None),
     }
     Ok(After::Linger)
 }
 
-/// Whether a client looks for the keys to leave among those that its user types. It does not pass them
-/// on but closes the connection, as it does when it is ended.
+/// Whether the client detects the detach keys itself. Such a client does not forward them but
+/// closes the connection, exactly as if it had been killed.
 fn finds_keys_itself(head: &RequestHead) -> bool {
     let agent = |(name, value): &(String, String)| {
         name.eq_ignore_ascii_case("User-Agent") && value.starts_with("Docker-Client/")
@@ -106,29 +105,29 @@ fn finds_keys_itself(head: &RequestHead) -> bool {
     head.headers.iter().any(agent)
 }
 
-/// Lets a process go on without its client.
+/// Detaches, leaving the process running.
 async fn leave(id: &str, control: Sender<ExecWord>, said: Receiver<ExecWord>, shared: &Shared) {
-    // One that has ended has said how.
+    // If the process has exited, its exit status is already queued.
     if control.send(ExecWord::Detach).await.is_err() {
         log::trace!("exec {id} has ended before it was left");
     }
     shared.api.execs.kept(id, control, said);
 }
 
-/// How a client's part in it ended.
+/// Why the attached session ended.
 enum Ended {
-    /// The process has ended; with what status, if that is known.
+    /// The process exited, with its exit code if known.
     With(Option<i32>),
-    /// The client is gone.
+    /// The client disconnected.
     Gone,
-    /// It has typed the keys with which one leaves a process that goes on.
+    /// The client sent the detach keys.
     Left,
 }
 
 enum Typed {
-    /// The keys to leave.
+    /// The client sent the detach keys.
     Left,
-    /// Nothing more will be.
+    /// End of input.
     Over,
 }
 
@@ -136,7 +135,7 @@ fn refusal(error: ApiError) -> Refusal {
     Refusal::new(error.status, error.message)
 }
 
-/// The request's body: small, and at once.
+/// Reads the request body, which must be small and arrive within the head timeout.
 async fn body(
     stream: &Async<UnixStream>,
     buffer: &mut Vec<u8>,
@@ -167,7 +166,7 @@ async fn body(
     serde_json::from_slice(&body).map_err(|bad| Refusal::new(400, format!("invalid JSON: {bad}")))
 }
 
-/// Answers when the process runs; it goes on without the client.
+/// Detached start: responds once the process is running.
 async fn alone(
     stream: &Async<UnixStream>,
     id: &str,
@@ -198,10 +197,10 @@ async fn alone(
     }
 }
 
-/// A line that ended without a last word.
+/// Error message for an exec channel that closed without an exit status.
 const BUSY: &str = "the daemon is busy, or its way to the node broke: try again";
 
-/// Passes on what the client types until it says that nothing follows, or that it leaves.
+/// Forwards client input until EOF or the detach keys.
 async fn type_in(
     stream: &Async<UnixStream>,
     buffer: &mut Vec<u8>,
@@ -218,14 +217,14 @@ async fn type_in(
             for piece in typed.chunks(EXEC_BYTES_MAX) {
                 let Some(input) = &input else { continue };
                 let sent = async { Some(input.send(ExecWord::Bytes(piece.to_vec())).await) };
-                // A process may never read it, which nobody notices who waits for that alone.
+                // The process may never read its input, so also watch for a client disconnect.
                 let vanished = async {
                     gone(stream).await;
                     None
                 };
                 match or(sent, vanished).await {
                     Some(Ok(())) => {}
-                    // A process that has ended takes nothing more, and tells so.
+                    // The process has exited; the output channel reports that.
                     Some(Err(_)) => log::trace!("a process takes nothing more"),
                     None => return Typed::Over,
                 }
@@ -248,7 +247,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// Sends what the process says until its last word.
+    /// Forwards process output to the client until the process exits.
     async fn hear(&self, said: &Receiver<ExecWord>) -> Ended {
         loop {
             let (stream, bytes) = match said.recv().await {
@@ -267,7 +266,7 @@ impl Client<'_> {
         }
     }
 
-    /// As Docker tells what went wrong once the streams are there.
+    /// Reports an error on stdout, as Docker does once the streams are open.
     async fn complain(&self, why: &str, status: Option<i32>) -> Ended {
         match self.send(StdStream::Stdout, format!("{why}\r\n").as_bytes()).await {
             Ok(()) => Ended::With(status),

@@ -1,41 +1,39 @@
-//! Heads of requests and responses: parsed, judged, rewritten. Pure.
+//! Parses, validates and rewrites HTTP request and response heads. No I/O.
 //!
-//! **Invariant.** What leaves [`RequestHead::to_upstream`] has exactly one framing, so the server
-//! behind the front and the front itself never disagree about where a request ends.
+//! **Invariant.** The output of [`RequestHead::to_upstream`] has exactly one framing, so the front
+//! end and the upstream server always agree on where a request ends.
 
 use crate::api::query::Query;
 
-/// Most headers of one message.
+/// Maximum number of headers in one message.
 pub(super) const HEADERS_MAX: usize = 100;
 
-/// Header by which a handler learns the number of its connection in the front.
+/// Header that passes the front end's connection ID to handlers.
 pub const CONNECTION_HEADER: &str = "X-Skep-Connection";
 
-/// How the end of a body is told.
+/// How the end of a body is delimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Framing {
-    /// There is none.
+    /// No body.
     None,
-    /// So many bytes.
+    /// `Content-Length`.
     Length(u64),
-    /// Chunks.
+    /// `Transfer-Encoding: chunked`.
     Chunked,
 }
 
-/// A request's head, as far as the front is concerned.
+/// A parsed request head.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RequestHead {
-    /// Method.
     pub(super) method: String,
     /// Path and query as sent.
     pub(super) target: String,
-    /// 0 or 1, of HTTP/1.x.
+    /// The HTTP/1.x minor version: 0 or 1.
     pub(super) minor: u8,
     /// End-to-end headers.
     pub(super) headers: Vec<(String, String)>,
-    /// Where the body ends.
     pub(super) framing: Framing,
-    /// The client wants another protocol on this connection.
+    /// The client requested a protocol upgrade.
     pub(super) upgrade: bool,
     /// The connection may serve another request.
     pub(super) keep_alive: bool,
@@ -44,15 +42,14 @@ pub(super) struct RequestHead {
 /// A response's head.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ResponseHead {
-    /// Status code.
     pub(super) status: u16,
-    /// Where the body ends; `None` when only the end of the connection tells.
+    /// `None` if the body ends when the connection closes.
     pub(super) framing: Option<Framing>,
     /// The head for the client without `Connection` and the blank line.
     text: String,
 }
 
-/// Why a request cannot be taken. `Display` is for the client.
+/// Why a request head is rejected. The `Display` text is sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HeadError {
     /// Not HTTP/1.
@@ -61,22 +58,22 @@ pub(super) enum HeadError {
     /// More than [`HEADERS_MAX`].
     #[error("too many request headers: at most {HEADERS_MAX} are accepted")]
     TooMany,
-    /// A header or the path holds bytes beyond ASCII.
+    /// A header or the path contains non-ASCII bytes.
     #[error("malformed HTTP request: the path or a header is not ASCII")]
     NotAscii,
-    /// No or more than one way to tell where the body ends.
+    /// The body length is invalid or specified more than once.
     #[error("malformed HTTP request: the body's length is not clear")]
     Framing,
     /// A transfer coding other than `chunked`.
     #[error("unsupported transfer encoding")]
     Coding,
-    /// `Expect` with something else than `100-continue`.
+    /// An `Expect` value other than `100-continue`.
     #[error("unsupported Expect header")]
     Expectation,
 }
 
 impl HeadError {
-    /// The status to answer with.
+    /// The HTTP status of the error response.
     #[must_use]
     pub(super) const fn status(self) -> u16 {
         match self {
@@ -92,7 +89,7 @@ impl HeadError {
 /// length.
 ///
 /// # Errors
-/// When it is not a request that this server takes.
+/// If the request is malformed or unsupported.
 pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>, HeadError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut headers);
@@ -172,7 +169,7 @@ fn take_header(
     Ok(())
 }
 
-/// Headers that concern one connection only, or are ours.
+/// Hop-by-hop headers and skep's own header. A client's values are not forwarded.
 const HOP_BY_HOP: [&str; 8] = [
     "Keep-Alive",
     "Proxy-Connection",
@@ -197,19 +194,19 @@ impl RequestHead {
         }
     }
 
-    /// Whether its answer may take as long as the client likes.
+    /// Whether the request is long-running: a pull, a load or followed logs.
     #[must_use]
     pub(super) fn lasts(&self) -> bool {
         let path = self.plain_path();
         let query = || Query::parse(self.target.split_once('?').map_or("", |(_, query)| query));
         match path {
             "/images/create" | "/images/load" => true,
-            // A query that cannot be read is refused at once.
+            // An invalid query is rejected immediately, so it is not long-running.
             _ => path.ends_with("/logs") && query().is_ok_and(|query| query.flag("follow")),
         }
     }
 
-    /// The head for the server behind the front: one request, then the end.
+    /// Serializes the head for the upstream server, with `Connection: close`.
     #[must_use]
     pub(super) fn to_upstream(&self, connection: u64, framing: Framing) -> String {
         let mut text = format!("{} {} HTTP/1.{}\r\n", self.method, self.target, self.minor);
@@ -226,11 +223,11 @@ impl RequestHead {
     }
 }
 
-/// Parses the head of the response to a request of `method`; `None` while it is not complete.
-/// Also the head's length.
+/// Parses the response head for a `method` request. Returns the head and its length, or `None` if
+/// it is incomplete.
 ///
 /// # Errors
-/// When the server behind the front sent something else.
+/// If the upstream response is malformed.
 pub(super) fn parse_response(
     bytes: &[u8],
     method: &str,
@@ -268,7 +265,7 @@ impl ResponseHead {
     #[must_use]
     pub(super) fn to_client(&self, keep_alive: bool) -> String {
         if self.status < 200 {
-            // An interim answer has no body, whatever its headers say.
+            // A 1xx response has no body, whatever its headers say.
             let line = self.text.split_inclusive("\r\n").next().unwrap_or("");
             return format!("{line}\r\n");
         }
@@ -304,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn unclear_lengths_are_refused() {
+    fn ambiguous_body_lengths_are_rejected() {
         for framing in [
             "Content-Length: 1\r\nContent-Length: 1",
             "Content-Length: 1\r\nTransfer-Encoding: chunked",
@@ -322,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_in_the_path_are_cut_off() {
+    fn plain_path_strips_the_version_prefix() {
         for (target, plain) in [
             ("/v1.41/_ping", "/_ping"),
             ("/_ping", "/_ping"),
@@ -337,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lasts_is_known_by_its_head() {
+    fn long_running_requests_are_detected_from_the_head() {
         for (target, lasts) in [
             ("/v1.41/services/web/logs?stdout=1&follow=1", true),
             ("/tasks/x/logs?follow=true", true),
@@ -353,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_keeps_its_headers_and_its_end() {
+    fn response_keeps_its_headers_and_framing() {
         let bytes = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi";
         let (head, len) = parse_response(bytes, "GET").unwrap().unwrap();
         assert_eq!((head.framing, &bytes[len..]), (Some(Framing::Length(2)), &b"hi"[..]));
@@ -367,7 +364,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_break_the_parsers(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn parsers_do_not_panic_on_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             if let Ok(Some((head, _))) = parse_request(&bytes) {
                 prop_assert!(head.to_upstream(1, head.framing).ends_with("\r\n\r\n"));
             }

@@ -1,13 +1,14 @@
-//! The front: owns the public socket and stands between clients and tiny_http.
+//! The HTTP front end: a reverse proxy that owns the public socket and shields tiny_http from
+//! clients.
 //!
-//! One thread runs everything here. It never waits for one client: each connection is a task, with
-//! a deadline for its head and its body and for taking an answer. Every request goes to the server
-//! behind as a connection of its own, so that server sees only whole heads, at most
-//! [`Limits::connections`] at once, and never a slow client.
+//! It runs on one thread and never blocks on a client: each connection is an async task with
+//! timeouts for the head, the body and response writes. Each request gets its own upstream
+//! connection, so the upstream server sees only complete heads, at most [`Limits::connections`] at
+//! once, and never a slow client.
 //!
-//! **Over the limit** the connection that has been silent for longest between two requests, or
-//! before its first, makes room; if none has been silent for [`Limits::evict_after`], the new one gets 503.
-//! Requests that last have a lower limit of their own, [`Limits::streams`].
+//! **At the connection limit**, the connection that has been idle longest is evicted. If none has
+//! been idle for [`Limits::evict_after`], the new connection gets a 503. Long-running requests have
+//! their own, lower limit, [`Limits::streams`].
 
 mod body;
 mod chunk;
@@ -36,18 +37,19 @@ use super::Api;
 /// Pause after `accept` failed, usually because descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest that a daemon that stops waits for answers that are on their way.
+/// How long shutdown waits for in-flight responses.
 const ANSWERS_MAX: Duration = Duration::from_secs(1);
 
-/// Between two looks at whether they are out.
+/// Poll interval during that wait.
 const ANSWERS_LOOK: Duration = Duration::from_millis(10);
 
-/// What a client may cost.
+/// Resource limits and timeouts for clients.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Connections at once.
+    /// Maximum concurrent connections.
     pub connections: usize,
-    /// Of these, followed logs, pulls and loads: they last, and short requests must find room.
+    /// Maximum long-running requests (followed logs, pulls, loads), which leaves capacity for short
+    /// ones.
     pub streams: usize,
     /// Bytes of a request's head.
     pub head_bytes: usize,
@@ -61,9 +63,9 @@ pub struct Limits {
     pub body_time: Duration,
     /// Between two requests, and before the first.
     pub idle_time: Duration,
-    /// How long a connection must have been silent to make room for another.
+    /// How long a connection must be idle before it may be evicted.
     pub evict_after: Duration,
-    /// A client that takes no byte of its answer for this long is gone.
+    /// A client that reads nothing of its response for this long is disconnected.
     pub write_time: Duration,
 }
 
@@ -84,16 +86,14 @@ impl Default for Limits {
     }
 }
 
-/// Connections whose requests are being answered, for handlers that must notice that nobody
-/// listens any more.
+/// Connections with a request in progress. Lets handlers detect a client disconnect.
 #[derive(Clone, Debug, Default)]
 pub struct Clients {
     gone: Arc<Mutex<BTreeMap<u64, Arc<AtomicBool>>>>,
 }
 
 impl Clients {
-    /// A flag that becomes true when the client of this connection is gone; true at once if it
-    /// already is.
+    /// A flag that is set when this connection's client disconnects, or is already set if it has.
     #[must_use]
     pub fn gone(&self, connection: u64) -> Arc<AtomicBool> {
         let table = self.gone.lock().unwrap_or_else(PoisonError::into_inner);
@@ -119,13 +119,13 @@ struct Shared {
     upstream: PathBuf,
     api: Arc<Api>,
     table: RefCell<BTreeMap<u64, Entry>>,
-    /// Requests under way that last.
+    /// Number of long-running requests in progress.
     streams: Cell<usize>,
-    /// Connections that are being turned away.
+    /// Number of rejected connections that are still lingering.
     leaving: Cell<usize>,
 }
 
-/// The place of one request that lasts; free again when it is dropped.
+/// A permit for one long-running request, released on drop.
 struct Place<'a>(&'a Cell<usize>);
 
 impl Drop for Place<'_> {
@@ -135,7 +135,7 @@ impl Drop for Place<'_> {
 }
 
 impl Shared {
-    /// A place among [`Limits::streams`]; `None` when all are taken.
+    /// Acquires one of the [`Limits::streams`] permits; `None` if all are taken.
     fn place(&self) -> Option<Place<'_>> {
         if self.streams.get() >= self.limits.streams {
             return None;
@@ -147,16 +147,16 @@ impl Shared {
 
 /// One connection.
 struct Entry {
-    /// Since when nothing is asked or answered; `None` while something is.
+    /// When the connection became idle; `None` during a request.
     silent: Rc<Cell<Option<Instant>>>,
     /// Dropping it ends the connection.
     task: Task<()>,
 }
 
-/// Serves `listener` until `stop` is closed. Returns when it is.
+/// Serves `listener` until `stop` is closed.
 ///
 /// # Errors
-/// When the listener cannot be watched.
+/// If the listener cannot be registered with the reactor.
 pub(super) fn run(
     listener: UnixListener,
     upstream: PathBuf,
@@ -179,16 +179,16 @@ pub(super) fn run(
         while stop.recv().await.is_ok() {}
     });
     smol::future::block_on(executor.run(work));
-    // Who waits for an answer gets it, if it comes soon.
+    // Give in-flight requests a short time to finish.
     smol::future::block_on(executor.run(smol::future::or(answered(&shared), async {
         Timer::after(ANSWERS_MAX).await;
     })));
-    // The tasks hold the shared state and the state holds the tasks.
+    // Break the reference cycle between the tasks and the shared state.
     shared.table.take();
     Ok(())
 }
 
-/// Until no request is under way.
+/// Waits until no request is in progress.
 async fn answered(shared: &Shared) {
     while shared.table.borrow().values().any(|entry| entry.silent.get().is_none()) {
         Timer::after(ANSWERS_LOOK).await;
@@ -215,7 +215,7 @@ async fn accept<'a>(
     }
 }
 
-/// Starts a task for a new connection, or turns it away.
+/// Spawns a task for a new connection, or rejects it.
 fn admit(stream: Async<UnixStream>, id: u64, shared: &Rc<Shared>, executor: &LocalExecutor<'_>) {
     match getsockopt(stream.get_ref(), PeerCredentials) {
         Ok(peer) => log::debug!("API connection {id}: pid {} uid {}", peer.pid(), peer.uid()),
@@ -238,7 +238,7 @@ fn admit(stream: Async<UnixStream>, id: u64, shared: &Rc<Shared>, executor: &Loc
     shared.table.borrow_mut().insert(id, Entry { silent, task });
 }
 
-/// Tells one connection too many to come back later.
+/// Rejects a connection over the limit with a 503.
 fn turn_away(stream: Async<UnixStream>, shared: &Rc<Shared>, executor: &LocalExecutor<'_>) {
     let told = connection::tell_full(&stream, shared.limits.connections);
     if !told || shared.leaving.get() >= shared.limits.connections {
@@ -253,7 +253,7 @@ fn turn_away(stream: Async<UnixStream>, shared: &Rc<Shared>, executor: &LocalExe
     executor.spawn(work).detach();
 }
 
-/// Ends the connection that has been silent for longest, if that is long enough.
+/// Closes the longest-idle connection, if it has been idle for at least `evict_after`.
 fn evict(shared: &Shared) -> bool {
     let oldest = shared
         .table

@@ -1,5 +1,5 @@
-//! Processes in containers of tasks, wherever these run: made, looked at, resized. They are started by
-//! the front, which then talks both ways.
+//! Exec endpoints for task containers on any node: create, inspect, resize. The HTTP front end
+//! handles start, which needs a bidirectional stream.
 
 use std::sync::Arc;
 
@@ -59,8 +59,8 @@ pub(super) fn resize(api: &Api, id: &str, call: &Call<'_>) -> Result<Reply, ApiE
     Ok(Reply::empty(200))
 }
 
-/// `GET /containers/{name}/json`: clients look before they ask for a process. By name only: by its id a
-/// task is to be found as a task (`docker inspect`).
+/// `GET /containers/{name}/json`, which clients call before creating an exec. Matches by name only,
+/// so that `docker inspect` resolves a task ID as a task.
 pub(super) fn container(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError> {
     let tasks = tasks(engine, typed)?;
     let (task, _) = lookup(&tasks, typed)?;
@@ -117,13 +117,13 @@ fn no_container(typed: &str) -> ApiError {
     ApiError::not_found(format!("No such container: {typed}"))
 }
 
-/// It has not ended, as far as is known here; its node knows better.
+/// Whether the task is not known to have exited. Its node has the authoritative state.
 fn may_run(task: &Task) -> bool {
     !task.status.state.is_terminal()
 }
 
-/// The task that `typed` means, and its node: by id, by its container's name, or by `service.slot`,
-/// which is the one of these that runs.
+/// Resolves `typed` to a task and its node: by ID, by container name, or by `service.slot`, which
+/// selects that slot's running task.
 fn lookup<'a>(tasks: &'a [Arc<Task>], typed: &str) -> Result<(&'a Task, NodeId), ApiError> {
     let typed = typed.trim_start_matches('/');
     let in_slot = tasks.iter().filter(|task| {

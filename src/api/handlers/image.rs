@@ -1,4 +1,4 @@
-//! Images of this node: list, look at, pull, load, remove, prune; and what a registry says.
+//! Image endpoints for this node: list, inspect, pull, load, remove, prune and registry lookup.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,7 +19,7 @@ use crate::model::image_ref::Reference;
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];
 
-/// The pseudo-container that uses every image while nobody knows which are used.
+/// Placeholder container that marks every image as in use when usage is unknown.
 const UNKNOWN_USER: &str = "unknown";
 
 /// `GET /images/json`.
@@ -55,7 +55,7 @@ pub(super) fn remove(engine: &dyn Engine, name: &str, call: &Call<'_>) -> Result
     Ok(Reply::json(&removed.iter().map(convert::image::removed).collect::<Vec<_>>()))
 }
 
-/// `POST /images/prune`: without `dangling=false` only images without a name.
+/// `POST /images/prune`. Removes only untagged images unless `dangling=false`.
 pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
     let filters = call.query.filters(&PRUNE_FILTERS)?;
     let find = |name: &str| Ok(engine.images().resolve(name)?.created);
@@ -75,7 +75,8 @@ pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiEr
     }))
 }
 
-/// Which images are used, asked by the store under its lock. Where that cannot be told, all are.
+/// Returns the callback that the image store calls under its lock to get the images in use. On
+/// error, every image counts as in use.
 fn used_images(engine: &dyn Engine) -> impl Fn() -> InUse {
     let all: Vec<_> = engine.images().list().into_iter().map(|image| image.id).collect();
     move || match engine.images_in_use() {
@@ -87,7 +88,7 @@ fn used_images(engine: &dyn Engine) -> impl Fn() -> InUse {
     }
 }
 
-/// `POST /images/create?fromImage=&tag=`: pulls, telling its progress.
+/// `POST /images/create?fromImage=&tag=`: pulls an image and streams the progress.
 pub(super) fn pull(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiError> {
     let platform = match call.query.text("platform") {
         "" => None,
@@ -124,7 +125,7 @@ pub(super) fn load(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
     let quiet = call.query.flag("quiet");
     let mut events = Vec::new();
     let loaded = engine.images().load(call.body(), &mut |event| {
-        // Progress is told once the archive is in: a client that still sends does not read.
+        // Buffer progress until the upload ends: a client does not read while it is still sending.
         if !quiet && event.progress.is_none() && events.len() < LOAD_EVENTS_MAX {
             events.push(event);
         }
@@ -141,7 +142,7 @@ pub(super) fn load(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
     }))
 }
 
-/// Most lines about layers in the answer to a load.
+/// Maximum number of layer progress lines in a load response.
 const LOAD_EVENTS_MAX: usize = 1_000;
 
 /// `GET /distribution/{name}/json`. A registry error is returned as it is; `service_image` decides
@@ -149,7 +150,7 @@ const LOAD_EVENTS_MAX: usize = 1_000;
 pub(super) fn distribution(api: &Api, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
     let reference = reference(name)?;
     if reference.is_hello() {
-        // Resolved by each node: no digest of it means anything elsewhere.
+        // Each node builds this image itself, so its digest is meaningless on other nodes.
         return Err(ApiError::not_found(format!("{name} is packed by each node itself")));
     }
     let credentials = registry_auth::from_header(call)?
@@ -169,7 +170,7 @@ fn reference(text: &str) -> Result<Reference, ApiError> {
     Reference::parse(text).map_err(|bad| ApiError::invalid(bad.to_string()))
 }
 
-/// Progress on its way to a client that may vanish.
+/// Writes progress lines and keeps the first write error, since the client may disconnect.
 struct Lines<'a> {
     out: &'a mut StreamWriter,
     error: Option<std::io::Error>,

@@ -1,11 +1,11 @@
-//! Filters of image lists and prunes. Pure: the time is an argument.
+//! Filters for image list and prune. No I/O; the current time is an argument.
 
 use crate::api::errors::ApiError;
 use crate::api::query::Filters;
 use crate::base::duration::parse_duration;
 use crate::daemon::shown::ImageRecord;
 
-/// The bounds on when an image was made; each excludes its own moment, as with Docker.
+/// Bounds on an image's creation time. Both are exclusive, as in Docker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Made {
     after: Option<jiff::Timestamp>,
@@ -13,8 +13,8 @@ pub(super) struct Made {
 }
 
 impl Made {
-    /// `since=IMAGE`, `before=IMAGE` and `until=TIME`, of which the closest bounds count. `find` tells
-    /// when an image was made.
+    /// Parses `since=IMAGE`, `before=IMAGE` and `until=TIME`, keeping the tightest bounds. `find`
+    /// returns an image's creation time.
     pub(super) fn parse(
         filters: &Filters,
         now: jiff::Timestamp,
@@ -34,7 +34,7 @@ impl Made {
         Ok(made)
     }
 
-    /// Whether an image that was made at this time lies between the bounds.
+    /// Whether this creation time is within the bounds.
     pub(super) fn holds(self, image: &str) -> bool {
         let created = created(image);
         self.after.is_none_or(|after| created > after)
@@ -42,12 +42,12 @@ impl Made {
     }
 }
 
-/// When an image was made; 1970 where its maker wrote something else than a time.
+/// Parses an image's creation time; the Unix epoch if it is invalid.
 fn created(image: &str) -> jiff::Timestamp {
     image.parse().unwrap_or(jiff::Timestamp::UNIX_EPOCH)
 }
 
-/// `24h` before now, seconds since 1970 with an optional fraction, or RFC 3339.
+/// Parses a duration before now (`24h`), Unix seconds with an optional fraction, or RFC 3339.
 fn moment(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiError> {
     let ago = parse_duration(text).ok().map(jiff::SignedDuration::from_nanos);
     if let Some(then) = ago.and_then(|ago| now.checked_sub(ago).ok()) {
@@ -74,7 +74,7 @@ pub(super) fn referenced(image: &ImageRecord, filters: &Filters) -> bool {
     })
 }
 
-/// Whether `pattern`, in which `*` stands for any text without a slash, is all of `text`.
+/// Whether `pattern` matches all of `text`. `*` matches any text without a slash.
 fn matches(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
         None => pattern == text,
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_of_when_an_image_was_made() {
+    fn filters_by_creation_time() {
         let days = ["2024-01-01T00:00:00.25Z", "2024-01-05T00:00:00Z", "2024-01-09T00:00:00Z", "?"];
         for (filters, held) in [
             ("{}", [true, true, true, true]),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_of_references() {
+    fn reference_wildcards_do_not_match_slashes() {
         assert!(matches("web", "web") && matches("web:*", "web:1") && matches("*", "web"));
         assert!(matches("reg*/b*", "registry/bb") && !matches("*", "a/b") && !matches("we", "web"));
     }

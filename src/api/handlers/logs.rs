@@ -1,9 +1,10 @@
-//! Logs of a service or of one task, as Docker's stream of frames.
+//! Streams the logs of a service or task in Docker's multiplexed format.
 //!
-//! One thread serves one client: it keeps a source for each task of this node and one for each other
-//! node, always sends the oldest line that any of them has, and while it follows looks for new
-//! tasks. It ends when its client is gone. What cannot be read is told and the rest goes on: at the
-//! end in swarm's words, and while it follows at once, as a line of the tasks concerned.
+//! One thread serves each client. It holds one source per local task and one per remote node,
+//! always sends the oldest available line, and polls for new tasks when following. It exits when
+//! the client disconnects. An unreadable source does not stop the stream: the failure is reported
+//! at the end with swarm's message or, when following, immediately as a log line of the affected
+//! tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -28,25 +29,25 @@ use crate::model::node::NodeState;
 use crate::model::peer::{AskedLogs, LOG_TASKS_MAX, TaskLine};
 use crate::model::task::{Task, TaskState};
 
-/// Most tasks whose logs are read at once; of a service with more, the newest.
+/// Maximum number of tasks read at once. If a service has more, the newest are read.
 const TASKS_MAX: usize = LOG_TASKS_MAX;
 
-/// Bytes that are gathered before they are sent.
+/// Output is flushed once this many bytes are buffered.
 const GATHER_BYTES: usize = 32 << 10;
 
-/// How long a quiet log is waited for before the next is looked at.
+/// How long to block on an idle source before polling the others.
 const WAIT: Duration = Duration::from_millis(200);
 
-/// How often new tasks are looked for.
+/// Poll interval for new tasks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// First API version whose frames have a `Content-Type` of their own.
+/// First API version with a separate `Content-Type` for multiplexed streams.
 const MULTIPLEXED_SINCE: u16 = 42;
 
 const NO_QUORUM: &str =
     "skep: warning: the swarm has no leader, so logs of tasks on other nodes are missing\n";
 
-/// What the client wants.
+/// The request's options.
 #[derive(Clone, Debug)]
 struct Options {
     stdout: bool,
@@ -54,11 +55,11 @@ struct Options {
     timestamps: bool,
     details: bool,
     tty: bool,
-    /// Of each task; tasks are not named here.
+    /// Query applied to every task. Its `tasks` field is empty here.
     query: AskedLogs,
 }
 
-/// Whose logs.
+/// The services or task to read logs from.
 #[derive(Clone, Debug)]
 enum Whose {
     Services(BTreeSet<ServiceId>),
@@ -136,7 +137,7 @@ fn options(query: &Query, tty: bool) -> Result<Options, ApiError> {
     })
 }
 
-/// Seconds since 1970 with an optional fraction, or RFC 3339. Nothing and 0 are no bound.
+/// Parses Unix seconds with an optional fraction, or RFC 3339. Empty and 0 mean unbounded.
 fn time(query: &Query, name: &str) -> Result<Option<i128>, ApiError> {
     let text = query.text(name);
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
@@ -187,7 +188,7 @@ fn stopping(flag: &AtomicBool) -> bool {
     flag.load(Ordering::Acquire)
 }
 
-/// Why a stream ends before its time.
+/// Why a stream ended early.
 enum End {
     /// The client is gone.
     Client(io::Error),
@@ -201,29 +202,29 @@ impl From<io::Error> for End {
     }
 }
 
-/// Logs of tasks of one node.
+/// An open log source for tasks on one node.
 struct Open {
     node: NodeId,
     tasks: Vec<TaskId>,
     source: Box<dyn LogSource>,
-    /// Its next line.
+    /// The next line, already read.
     ahead: Option<TaskLine>,
 }
 
-/// A stream at work.
+/// The state of one log stream.
 struct Logs<'a> {
     engine: &'a dyn Engine,
     whose: Whose,
     options: Options,
     open: Vec<Open>,
-    /// Details of each task whose log was opened; of those that could not be read to be tried again,
-    /// none.
+    /// The `details` string of each task whose log was opened. A task is removed when its log must
+    /// be retried.
     seen: BTreeMap<TaskId, String>,
-    /// Nodes that could not be reached, while that is so.
+    /// Nodes that are currently unreachable.
     told: BTreeSet<NodeId>,
-    /// The time of the last line of each node.
+    /// Timestamp of the last line sent for each node.
     heard: BTreeMap<NodeId, i128>,
-    /// Why lines are missing at the end.
+    /// Per-node errors to report at the end of the stream.
     missing: BTreeMap<NodeId, String>,
     /// The client was warned of the current loss of quorum.
     warned: bool,
@@ -232,12 +233,12 @@ struct Logs<'a> {
 }
 
 impl Logs<'_> {
-    /// Sends until there is nothing more, or `ended` says so.
+    /// Sends lines until the logs end or `ended` returns true.
     fn run(&mut self, ended: &dyn Fn() -> bool) -> Result<(), End> {
         let mut alive = self.look(true)?;
         let mut looked = Instant::now();
         while !ended() {
-            // However much there is to tell of the others.
+            // Poll for new tasks even while other sources are busy.
             if looked.elapsed() >= LOOK_EVERY && self.options.query.follow {
                 alive = self.look(false)?;
                 looked = Instant::now();
@@ -259,7 +260,7 @@ impl Logs<'_> {
         Ok(())
     }
 
-    /// Swarm's words for lines that are missing.
+    /// Fails with swarm's "incomplete log stream" message if any logs are missing.
     fn incomplete(&self) -> Result<(), End> {
         if self.missing.is_empty() {
             return Ok(());
@@ -275,7 +276,7 @@ impl Logs<'_> {
         )))
     }
 
-    /// Opens the logs of tasks that were not seen before. True while there may be more of them.
+    /// Opens the logs of new tasks. Returns true if more tasks may appear.
     fn look(&mut self, first: bool) -> Result<bool, End> {
         let failed = |error: Failure| End::Failed(error.into());
         let (view, quorum) = match self.engine.view_if_quorum().map_err(failed)? {
@@ -292,7 +293,7 @@ impl Logs<'_> {
                 Whose::Task(id) => task.id == *id,
             })
             .filter(|task| !self.seen.contains_key(&task.id))
-            // What has not been started may have no log yet, which would be its end.
+            // A task that has not started may have no log yet, which would read as EOF.
             .filter(|task| !follow || task.status.state >= TaskState::Starting)
             .collect();
         tasks.sort_by_key(|task| std::cmp::Reverse(task.meta.created.0));
@@ -306,7 +307,7 @@ impl Logs<'_> {
         }
         for (node, tasks) in by_node {
             if Some(node) == view.node {
-                // Each may end by itself and makes room.
+                // One source per local task, so that each frees its capacity when it ends.
                 for task in tasks {
                     self.open(node, vec![task], first);
                 }
@@ -343,12 +344,12 @@ impl Logs<'_> {
     fn open(&mut self, node: NodeId, tasks: Vec<TaskId>, first: bool) {
         let mut asked = AskedLogs { tasks: tasks.clone(), ..self.options.query.clone() };
         if self.told.contains(&node) {
-            // It is back: from where it was heard last.
+            // The node is reachable again: resume after its last line.
             if let Some(heard) = self.heard.get(&node) {
                 (asked.since_ns, asked.tail) = (Some(heard + 1), None);
             }
         } else if !first {
-            // The last lines of a task that was not there yet are all of its lines.
+            // `tail` does not apply to a task that appeared after the request started.
             asked.tail = None;
         }
         match self.engine.logs(node, asked) {
@@ -357,7 +358,7 @@ impl Logs<'_> {
         }
     }
 
-    /// The logs of these tasks cannot be read, or not to their end.
+    /// Records that these tasks' logs could not be read completely.
     fn miss(&mut self, node: NodeId, tasks: &[TaskId], why: &str) {
         let why = if why.is_empty() { String::new() } else { format!(": {why}") };
         let text = format!("node {node} is not available{why}");
@@ -367,7 +368,7 @@ impl Logs<'_> {
             return;
         }
         for task in tasks {
-            // Tried again at the next look.
+            // Forget the task so that the next poll retries it.
             let Some(details) = self.seen.remove(task) else { continue };
             if news {
                 let text = format!("skep: this log cannot be read now: {text}\n");
@@ -377,7 +378,8 @@ impl Logs<'_> {
         }
     }
 
-    /// Reads a line of each source that has none ahead. True when there is one to send.
+    /// Reads one line from each source that has none buffered. Returns true if there is a line to
+    /// send.
     fn read_ahead(&mut self, mut wait: Duration) -> bool {
         let mut found = false;
         let mut at = 0;
@@ -396,7 +398,7 @@ impl Logs<'_> {
                         continue;
                     }
                 }
-                // One wait is enough; the others are only looked at.
+                // Block on the first source only; poll the rest.
                 wait = Duration::ZERO;
             }
             found |= open.ahead.is_some();
@@ -430,7 +432,7 @@ impl Logs<'_> {
         Ok(())
     }
 
-    /// Docker's way to tell of an error after the stream has begun.
+    /// Reports an error after the stream has started, in Docker's format.
     fn complain(&mut self, error: &ApiError) -> io::Result<()> {
         let text = format!("Error grabbing logs: {error}\n");
         if !self.options.tty {
@@ -442,23 +444,24 @@ impl Logs<'_> {
     }
 }
 
-/// The leader holds the node for down: nothing there answers.
+/// Whether the leader considers the node down, so that requests to it would fail.
 fn is_down(view: &View, id: NodeId) -> bool {
     view.nodes.iter().any(|(node, state)| node.id == id && *state == NodeState::Down)
 }
 
-/// For a line that no task has written.
+/// Timestamp for the lines that skep inserts itself.
 fn now_ns() -> i128 {
     jiff::Timestamp::now().as_nanosecond()
 }
 
-/// `k=v,k=v`, escaped as in a query and sorted, as Docker's client takes it apart.
+/// The `details` string as Docker's client parses it: `k=v,k=v`, query-escaped and sorted.
 fn details(task: &Task) -> String {
     let node = task.node.map(|node| node.to_string()).unwrap_or_default();
     format!("{DETAIL_NODE}={node},{DETAIL_SERVICE}={},{DETAIL_TASK}={}", task.service, task.id)
 }
 
-/// Appends one line as Docker sends it: time, details, text, in a frame unless it is a terminal's.
+/// Appends one line in Docker's format: time, details, text. It is framed unless the task has a
+/// TTY.
 fn encode(line: &TaskLine, details: &str, options: &Options, out: &mut Vec<u8>) {
     let (wanted, stream) = if line.is_stderr {
         (options.stderr, StdStream::Stderr)
@@ -501,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_may_ask_for() {
+    fn parses_log_options() {
         let asked = parse("stdout=1&follow=true&tail=5&since=1700000000.5").unwrap();
         assert!(asked.stdout && !asked.stderr && asked.query.follow);
         assert_eq!(asked.query.tail, Some(5));

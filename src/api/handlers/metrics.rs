@@ -1,4 +1,4 @@
-//! `GET /metrics`: what this node's proxy has counted, as Prometheus reads it.
+//! `GET /metrics`: this node's proxy statistics in the Prometheus text format.
 
 use std::fmt::{self, Display, Write};
 
@@ -8,7 +8,7 @@ use crate::api::respond::Reply;
 use crate::daemon::shown::DataplaneStats;
 use crate::model::control::{PeerStats, RouteStats};
 
-/// Counters only grow, gauges say what is now.
+/// Prometheus metric types.
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
@@ -87,7 +87,7 @@ fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
     Ok(())
 }
 
-/// One measure with all its values; `label` says what tells them apart.
+/// Writes one metric family. `label` names the label that distinguishes its samples.
 fn family<L: Display>(
     out: &mut String,
     name: &str,
@@ -113,7 +113,7 @@ mod tests {
     use crate::base::id::NodeId;
 
     #[test]
-    fn a_measure_has_its_help_its_kind_and_a_line_for_each_value() {
+    fn metric_has_help_type_and_one_line_per_sample() {
         let node = NodeId::new(1);
         let peer = PeerStats { node, accepted: 7, streams: 2, links: 3, served: 0 };
         let mut text = String::new();

@@ -1,4 +1,4 @@
-//! From a request to its answer: one module per resource, one match over the routes.
+//! Dispatches requests to handlers, with one module per resource.
 
 mod cluster_volume;
 mod exec;
@@ -27,7 +27,7 @@ use super::errors::ApiError;
 use super::respond::Reply;
 use super::router::{Route, route};
 
-/// Answers one request.
+/// Handles one request.
 pub(super) fn handle(api: &Arc<Api>, call: &mut Call<'_>) -> Result<Reply, ApiError> {
     let path = call.path.clone();
     let engine = api.engine.as_ref();

@@ -1,4 +1,4 @@
-//! Networks: list, look at, make, remove, prune.
+//! Network endpoints: list, inspect, create, remove, prune.
 
 use crate::api::call::Call;
 use crate::api::convert::network::{DRIVER, detailed, is_host, network};
@@ -13,7 +13,7 @@ use crate::model::network::{BadSubnet, HOST, Network, NetworkSpec, PREDEFINED, S
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
 const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 
-/// Networks that no user made and that every Docker has under these names.
+/// Docker's built-in networks.
 const BUILTIN: [&str; 3] = ["bridge", "host", "none"];
 
 /// `GET /networks`.
@@ -87,7 +87,7 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
     }
 }
 
-/// Says which of a network's options change nothing; empty where all do, or are so anyway.
+/// A warning that lists the options that have no effect; empty if there are none.
 fn without_effect(wanted: &NetworkSpec) -> String {
     let idle = wanted.options.keys().filter(|option| *option != "encrypted");
     match &*idle.map(String::as_str).collect::<Vec<_>>().join(", ") {
@@ -108,7 +108,7 @@ pub(super) fn remove(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError
     Ok(Reply::empty(204))
 }
 
-/// `POST /networks/prune`: what no service and no task is on.
+/// `POST /networks/prune`: removes the networks that no service or task uses.
 pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
     let filters = call.query.filters(&PRUNE_FILTERS)?;
     if !filters.values("until").is_empty() {
@@ -131,7 +131,7 @@ pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiEr
     Ok(Reply::json(&report))
 }
 
-/// The cluster's objects, where this node may know them.
+/// The cluster view; `None` unless this node is an active manager.
 fn view(engine: &dyn Engine) -> Result<Option<std::sync::Arc<View>>, ApiError> {
     match engine.swarm() {
         SwarmState::Active { manager: true, .. } => Ok(Some(engine.view()?)),
@@ -150,7 +150,7 @@ fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Network, ApiError> {
     find("network", typed, candidates)
 }
 
-/// A service names it, or a task that may run is on it.
+/// Whether a service references the network or an active task is attached to it.
 fn is_used(view: &View, id: &str) -> bool {
     let named = view.services.iter().flat_map(|service| &service.spec.task.networks);
     let active = view.tasks.iter().filter(|task| task.is_active());
@@ -160,7 +160,7 @@ fn is_used(view: &View, id: &str) -> bool {
         .any(|network| network.to_string() == id)
 }
 
-/// Refuses networks of other kinds than this program has.
+/// Rejects unsupported kinds of network.
 fn check_kind(asked: &json::NetworkCreate) -> Result<(), ApiError> {
     match asked.driver.as_str() {
         "" | DRIVER => {}
@@ -227,12 +227,12 @@ fn wanted(asked: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
     })
 }
 
-/// A node's own network: services may be on it.
+/// The host network, which services may attach to.
 fn host() -> json::NetworkResource {
     json::NetworkResource { id: HOST.to_string(), ..local("host", "host") }
 }
 
-/// The networks that every engine has.
+/// Describes one of the built-in local networks.
 fn local(name: &str, driver: &str) -> json::NetworkResource {
     json::NetworkResource {
         name: name.to_owned(),

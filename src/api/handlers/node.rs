@@ -1,4 +1,4 @@
-//! Nodes: list, look at, change and remove.
+//! Node endpoints: list, inspect, update, remove.
 
 use crate::api::call::Call;
 use crate::api::convert;
@@ -44,8 +44,8 @@ pub(super) fn inspect(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiErro
     Ok(Reply::json(&convert::node::node(node, state, &view, tls_info(engine))))
 }
 
-/// What the certificate of each node hangs on. While the root is replaced this manager does not know of
-/// each on which one, and says nothing; that ends when all hang on the new one.
+/// The issuer of the nodes' certificates. Empty during a root rotation, when this manager does not
+/// know which root signed each node's certificate.
 fn tls_info(engine: &dyn Engine) -> TlsInfo {
     let tokens = engine.tokens().ok().filter(|tokens| !tokens.rotating);
     tokens.map_or_else(TlsInfo::default, |tokens| convert::node::tls_info(&tokens))
@@ -113,8 +113,8 @@ fn warn_of_waiting(view: &View, node: &Node, remedy: &str) -> Reply {
     }
 }
 
-/// The node that `typed` means. A machine that joins again leaves a Down node of the same name
-/// behind, so a name means the only node with that name that is not Down, if there is one.
+/// Resolves `typed` to a node. A host that rejoins leaves a Down node with the same name, so a name
+/// resolves to the only node with that name that is not Down, if there is one.
 pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Node, ApiError> {
     lookup_among_all(view, typed).or_else(|error| {
         let named = view.nodes.iter().filter(|(node, _)| node.description.hostname == typed);

@@ -1,4 +1,4 @@
-//! Services: list, look at, make, change, remove.
+//! Service endpoints: list, inspect, create, update, remove.
 
 use super::{registry_auth, service_image};
 use crate::api::Api;
@@ -135,7 +135,7 @@ fn unexpected() -> ApiError {
     ApiError::new(500, "the manager answered with something else than was asked for")
 }
 
-/// The service that `typed` means.
+/// Resolves a service by ID, name or ID prefix.
 pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Service, ApiError> {
     let candidates = view.services.iter().map(|service| Candidate {
         id: service.id.to_string(),

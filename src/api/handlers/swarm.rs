@@ -1,4 +1,4 @@
-//! The cluster: `swarm`, and below it `init`, `join`, `update`, `unlock`, `unlockkey`, `leave`.
+//! The `/swarm` endpoints: inspect, `init`, `join`, `update`, `unlock`, `unlockkey`, `leave`.
 
 use crate::api::call::Call;
 use crate::api::convert;
@@ -17,7 +17,7 @@ use crate::model::network::{BadSubnet, Subnet};
 use crate::model::node::{Availability, Role};
 use crate::model::unlock_key::BadUnlockKey;
 
-/// Tries of a change of the cluster's trust while steps of a rotation are faster.
+/// Maximum attempts at a CA or token change that conflicts with the steps of a root rotation.
 const TRUST_TRIES_MAX: u32 = 5;
 
 /// `GET /swarm`.
@@ -31,7 +31,7 @@ pub(super) fn inspect(engine: &dyn Engine) -> Result<Reply, ApiError> {
     Ok(Reply::json(&json::Swarm { join_tokens: Some(join_tokens), ..swarm }))
 }
 
-/// The cluster with what its certificates hang on, and whether its managers lock themselves.
+/// Adds the CA details and the autolock setting to `swarm`.
 pub(super) fn with_trust(mut swarm: json::Swarm, tokens: &Tokens, autolock: bool) -> json::Swarm {
     let life = tokens.life.as_nanos();
     swarm.spec.ca_config.node_cert_expiry = i64::try_from(life).unwrap_or(i64::MAX);
@@ -56,8 +56,8 @@ pub(super) fn join(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
     Ok(Reply::empty(200))
 }
 
-/// `POST /swarm/update`: new join tokens, another root or life of certificates, managers that lock
-/// themselves, labels, and how many old tasks are kept.
+/// `POST /swarm/update`: rotates join tokens or the root CA, and sets the certificate lifetime,
+/// autolock, labels and task history limit.
 pub(super) fn update(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
     let version = call.query.text("version");
     let version = version.parse().map_err(|_not_a_number| {
@@ -85,8 +85,8 @@ pub(super) fn update(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
         spec.task_history_limit = limit;
     }
     spec.rebalance = asked.orchestration.rebalance.unwrap_or(spec.rebalance);
-    // First, and always: what is asked was made of this version, the lock and the certificates too, and
-    // whoever comes second with it is refused.
+    // Always run this first. Its version check covers the whole request, including the autolock and
+    // certificate changes, so the second of two concurrent updates is rejected.
     engine.command(Command::UpdateCluster { version, spec: Box::new(spec) })?;
     if let Some(command) = dispatcher {
         engine.command(command)?;
@@ -102,20 +102,21 @@ pub(super) fn update(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
         (false, true) => LockChange::On,
         (false, false) => LockChange::Off,
     })?;
-    // This manager has done it, too, when it has seen it and answered once more.
+    // Barrier: after a read and one more round trip, this manager has applied the change too.
     engine.view()?;
     engine.unlock_key()?;
     Ok(Reply::empty(200))
 }
 
-/// Makes the change on top of what is there, also when a step of a rotation was faster.
+/// Applies a CA or token change, retrying if a root rotation step wins the race.
 fn change_trust(engine: &dyn Engine, change: &TrustChange) -> Result<(), ApiError> {
     let mut tries = 1;
     loop {
         match engine.change_trust(change.clone()) {
             Err(Failure::Refused(CommandError::OutOfSequence)) if tries < TRUST_TRIES_MAX => {
                 tries += 1;
-                // What is there now is here when this manager has seen it and answered once more.
+                // Barrier: after a read and one more round trip, this manager has the current
+                // state.
                 engine.view()?;
                 engine.tokens()?;
             }
@@ -132,7 +133,7 @@ pub(super) fn finalize_upgrade(engine: &dyn Engine) -> Result<Reply, ApiError> {
 
 /// `GET /swarm/unlockkey`.
 pub(super) fn unlock_key(engine: &dyn Engine) -> Result<Reply, ApiError> {
-    // What another manager was told is seen here, too.
+    // Read barrier, so that a change made through another manager is visible.
     engine.view()?;
     let key = engine.unlock_key()?.map(|key| key.to_string()).unwrap_or_default();
     Ok(Reply::json(&json::UnlockKey { unlock_key: key }))
@@ -143,7 +144,7 @@ pub(super) fn unlock(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
     let asked: json::UnlockKey = call.json()?;
     match asked.unlock_key.parse() {
         Ok(key) => engine.unlock(key)?,
-        // What is no key unlocks nothing either; first of all a node must be locked.
+        // A malformed key is a wrong key, but a node that is not locked reports that first.
         Err(BadUnlockKey) => match engine.swarm() {
             SwarmState::Locked => return Err(Failure::WrongKey.into()),
             SwarmState::Inactive => return Err(Failure::NoSwarm.into()),
@@ -154,7 +155,7 @@ pub(super) fn unlock(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
     Ok(Reply::empty(200))
 }
 
-/// Refuses what this program does not do, and would be lost in silence.
+/// Rejects unsupported settings that would otherwise be silently ignored.
 fn check_known(asked: &json::SwarmSpec) -> Result<(), ApiError> {
     if asked.raft != json::RaftConfig::default() && asked.raft != convert::node::RAFT {
         return Err(ApiError::unimplemented("changing the settings of Raft"));
@@ -183,7 +184,7 @@ fn dispatcher(asked: &json::SwarmSpec, had: Dispatcher) -> Result<Option<Command
     Ok(Some(Command::SetResource { kind, name, payload }))
 }
 
-/// How long certificates are to live, where that is said.
+/// The requested certificate lifetime, if any.
 fn life(asked: &json::CaConfig) -> Result<Option<Span>, ApiError> {
     match u64::try_from(asked.node_cert_expiry) {
         Ok(0) => Ok(None),
@@ -229,7 +230,8 @@ pub(super) fn init(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
     Ok(Reply::json(&node.to_string()))
 }
 
-/// What tasks say to each other goes between the nodes' advertised addresses, to one port.
+/// Rejects a custom data path: task traffic always uses the advertised addresses and one fixed
+/// port.
 fn check_data_path(address: &str, advertised: &str, port: u32) -> Result<(), ApiError> {
     if !address.is_empty() && address != advertised {
         return Err(ApiError::unimplemented("a data path address that is not the advertised one"));
@@ -240,7 +242,7 @@ fn check_data_path(address: &str, advertised: &str, port: u32) -> Result<(), Api
     }
 }
 
-/// What networks are cut from, and how large they are. Where nothing is said, the daemon chooses.
+/// Parses the default address pools and the subnet size. The daemon chooses whatever is unset.
 fn pools(asked: &json::InitRequest) -> Result<(Vec<Subnet>, Option<u8>), ApiError> {
     let wrong = |text: String| ApiError::invalid(format!("invalid default address pool: {text}"));
     let mut pools: Vec<Subnet> = Vec::new();
@@ -258,7 +260,8 @@ fn pools(asked: &json::InitRequest) -> Result<(Vec<Subnet>, Option<u8>), ApiErro
         )?),
     };
     let size = prefix.unwrap_or(24);
-    // The first networks are two; the daemon has the last word, for it knows the routes.
+    // Two networks are allocated at init. The daemon makes the final check, because it knows the
+    // host's routes.
     match pools.iter().find(|pool| pool.prefix > size) {
         Some(pool) => Err(wrong(format!("{pool} is smaller than one subnet of length {size}"))),
         None => Ok((pools, prefix)),

@@ -1,4 +1,4 @@
-//! The machine and the program: `_ping`, `version`, `info`, `auth`.
+//! System endpoints: `_ping`, `version`, `info`, `shutdown`.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use crate::model::engine::system::{
 use crate::model::peer::ManagerAddress;
 use crate::model::task::{Task, TaskState};
 
-/// The registry of names without a host.
+/// The default registry for image names without a host.
 const INDEX_SERVER: &str = "https://index.docker.io/v1/";
 
-/// `GET` and `HEAD /_ping`: tells a client what it speaks with.
+/// `GET` and `HEAD /_ping`: reports the daemon's API version and swarm state in headers.
 pub(super) fn ping(engine: &dyn Engine, call: &Call<'_>) -> Reply {
     let swarm = match engine.swarm() {
         SwarmState::Inactive => "inactive",
@@ -78,13 +78,13 @@ pub(super) fn version(engine: &dyn Engine) -> Reply {
     })
 }
 
-/// `POST /skep/shutdown`: the machine goes down.
+/// `POST /skep/shutdown`: stops this node's tasks before the host shuts down.
 pub(super) fn shutdown(engine: &dyn Engine) -> Result<Reply, ApiError> {
     engine.go_down()?;
     Ok(Reply::empty(200))
 }
 
-/// Docker's warning, as it indents it.
+/// Docker's warning, with its indentation.
 const TWO_MANAGERS: &str = "WARNING: Running Swarm in a two-manager configuration. This configuration provides\n         \
     no fault tolerance, and poses a high risk to lose control over the cluster.\n         \
     Add another manager, or demote one of the two.";
@@ -109,7 +109,7 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
                     info.swarm = swarm(engine, &view);
                     info.warnings.extend_from_slice(&info.swarm.warnings);
                 }
-                // There is no leader, perhaps. What is true of the machine is told all the same.
+                // There may be no leader. Still report the local information.
                 Err(failure) => {
                     count_own(&mut info, engine);
                     info.swarm = own(engine, node)?;
@@ -128,7 +128,7 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
     Ok(Reply::json(&info))
 }
 
-/// What is true of the machine, in a swarm or not.
+/// The host information that does not depend on swarm membership.
 fn machine(facts: &Facts) -> Info {
     let texts = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
     let description = &facts.description;
@@ -155,7 +155,7 @@ fn machine(facts: &Facts) -> Info {
         cpu_set: true,
         pids_limit: true,
         ipv4_forwarding: true,
-        // Nothing here hangs on bridge filters; clients warn where these are off.
+        // skep does not use bridge netfilter, but clients print a warning if these are false.
         bridge_nf_iptables: true,
         bridge_nf_ip6tables: true,
         oom_kill_disable: facts.cgroup_version == "1",
@@ -181,7 +181,7 @@ fn machine(facts: &Facts) -> Info {
         runtimes: BTreeMap::from([("runc".to_owned(), Runtime { path: "runc".to_owned() })]),
         default_runtime: "runc".to_owned(),
         init_binary: "skep".to_owned(),
-        // Clients tell a difference between the two; any runc that works is the right one.
+        // Clients report a mismatch between the two, and skep accepts any working runc.
         runc_commit: Commit { id: facts.runc.clone(), expected: facts.runc.clone() },
         security_options: texts(&["name=seccomp,profile=builtin"]),
         // Containers keep running while the daemon is stopped.
@@ -190,7 +190,7 @@ fn machine(facts: &Facts) -> Info {
     }
 }
 
-/// Counts the containers where no manager says how far they are.
+/// Counts containers from the local task records, for when no manager view is available.
 fn count_own(info: &mut Info, engine: &dyn Engine) {
     match engine.own_tasks() {
         Ok(tasks) => count_containers(info, tasks.iter().map(|task| own_state(task))),
@@ -198,7 +198,7 @@ fn count_own(info: &mut Info, engine: &dyn Engine) {
     }
 }
 
-/// What a node has written down of a task is whether it has ended; until then it counts as running.
+/// A local record only shows whether the task has exited. Until then it counts as running.
 fn own_state(task: &Task) -> TaskState {
     let state = task.status.state;
     if state.is_terminal() { state } else { TaskState::Running }
@@ -218,7 +218,7 @@ fn count_containers(info: &mut Info, states: impl Iterator<Item = TaskState>) {
     }
 }
 
-/// What a node knows of its swarm by itself.
+/// The swarm information that a node has without a manager.
 fn own(engine: &dyn Engine, node: NodeId) -> Result<SwarmInfo, ApiError> {
     let Whereabouts { address, managers } = engine.whereabouts()?;
     let peer = |it: ManagerAddress| Peer { node_id: it.node.to_string(), addr: it.address };
@@ -237,7 +237,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
         let trust = engine.tokens().and_then(|tokens| Ok((tokens, engine.unlock_key()?)));
         match trust {
             Ok((tokens, key)) => super::swarm::with_trust(shown, &tokens, key.is_some()),
-            // A manager that has just begun does not know it yet.
+            // A manager that has just started has not loaded the CA state yet.
             Err(_) => shown,
         }
     });
@@ -258,7 +258,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
         error: String::new(),
         nodes: view.nodes.len() as u64,
         managers: managers.len() as u64,
-        // The client prints them below those of the machine.
+        // The client prints these below the host's warnings.
         warnings: if managers.len() == 2 { vec![TWO_MANAGERS.to_owned()] } else { Vec::new() },
         remote_managers: managers,
         cluster,
@@ -271,7 +271,7 @@ mod tests {
     use crate::model::sample;
 
     #[test]
-    fn a_worker_counts_its_containers_by_what_it_has_written_down() {
+    fn worker_counts_containers_from_local_records() {
         let mut task = sample::task();
         let states = [TaskState::Assigned, TaskState::Running, TaskState::Failed].map(|state| {
             task.status.state = state;

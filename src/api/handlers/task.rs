@@ -1,4 +1,4 @@
-//! Tasks: list and look at.
+//! Task endpoints: list and inspect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ const STATES: [TaskState; 14] = [
     TaskState::Orphaned,
 ];
 
-/// The ids that a filter's values mean.
+/// Resolves a filter's values to IDs.
 fn ids<T>(
     filters: &Filters,
     name: &str,
@@ -84,12 +84,12 @@ pub(super) fn inspect(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiErro
     Ok(Reply::json(&convert::task::task(task, &view)))
 }
 
-/// The task that `typed` means.
+/// Resolves a task by ID, name or ID prefix.
 pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Task, ApiError> {
     among(&view.tasks, typed)
 }
 
-/// The same among these.
+/// Like `lookup`, but searches `tasks`.
 pub(super) fn among<'a>(tasks: &'a [Arc<Task>], typed: &str) -> Result<&'a Task, ApiError> {
     let candidates = tasks.iter().map(|task| Candidate {
         id: task.id.to_string(),

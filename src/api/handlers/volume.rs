@@ -1,4 +1,4 @@
-//! Volumes of this node: list, look at, make, remove, prune.
+//! Volume endpoints for this node: list, inspect, create, remove, prune.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError
     Ok(Reply::json(&volume(found(engine, name)?)))
 }
 
-/// `POST /volumes/create`. One that is there is the answer too.
+/// `POST /volumes/create`. Returns the existing volume if the name is taken.
 pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
     let asked: json::VolumeCreate = call.json()?;
     if !matches!(asked.driver.as_str(), "" | DRIVER) {
@@ -62,7 +62,7 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
     Ok(Reply::json_with(201, &volume(made)))
 }
 
-/// `DELETE /volumes/{name}`; with `force` one that is not there is no error.
+/// `DELETE /volumes/{name}`. With `force`, a missing volume is not an error.
 pub(super) fn remove(engine: &dyn Engine, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
     match found(engine, name) {
         Ok(_) => _ = engine.volume_remove(name)?,
@@ -117,7 +117,7 @@ fn unreferenced(engine: &dyn Engine, names: BTreeSet<String>) -> Result<BTreeSet
     Ok(&names - &referenced)
 }
 
-/// A name as Docker gives one where the user gives none.
+/// A random name for an anonymous volume, in Docker's format.
 fn random_name() -> Result<String, ApiError> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)

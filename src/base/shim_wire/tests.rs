@@ -1,4 +1,4 @@
-//! Golden bytes of the shim's protocol, and bytes that are none of it.
+//! Tests of the shim protocol: golden bytes and malformed input.
 
 use super::*;
 
@@ -69,7 +69,7 @@ fn golden_bytes_of_version_one() {
 }
 
 #[test]
-fn flipped_and_torn_records_are_found() {
+fn corrupt_and_truncated_records_are_detected() {
     let good = state().exit.encode_record(7);
     assert_eq!(Exit::decode_record(&good, 7), Ok(state().exit));
     assert_eq!(Exit::decode_record(&good, 8), Err(BadBytes::OtherTask));
@@ -82,7 +82,7 @@ fn flipped_and_torn_records_are_found() {
 }
 
 #[test]
-fn hostile_packets_are_refused() {
+fn malformed_packets_are_rejected() {
     let good = Reply::State(state()).encode();
     for len in 0..good.as_bytes().len() {
         assert!(Reply::decode(&good.as_bytes()[..len]).is_err());
@@ -97,7 +97,7 @@ fn hostile_packets_are_refused() {
 }
 
 #[test]
-fn texts_are_cut_at_a_character() {
+fn text_is_truncated_at_a_char_boundary() {
     let long = "é".repeat(TEXT_BYTES_MAX);
     let text = Text::new(&long);
     assert_eq!(text.as_str().len(), TEXT_BYTES_MAX);
@@ -105,7 +105,7 @@ fn texts_are_cut_at_a_character() {
 }
 
 #[test]
-fn a_lease_that_is_half_written_is_none() {
+fn torn_lease_write_decodes_as_none() {
     let (old, new) = (encode_lease(1), encode_lease(0x0102_0304_0506_0708));
     for at in 1..LEASE_BYTES {
         let mut torn = old;

@@ -1,4 +1,4 @@
-//! One record of comma separated values, quoted as Go's `encoding/csv` reads it.
+//! Parses one CSV record with the quoting rules of Go's `encoding/csv`.
 
 /// Splits a record into its fields; a field in double quotes may hold commas and doubled quotes.
 pub fn fields(text: &str) -> Result<Vec<String>, String> {
@@ -22,7 +22,8 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// The field whose opening quote was just passed, and what follows the closing one.
+/// Parses a quoted field, starting after its opening quote. Returns the field and the remaining
+/// input.
 fn quoted_field<'a>(text: &str, quoted: &'a str) -> Result<(String, &'a str), String> {
     let mut field = String::new();
     let mut rest = quoted;

@@ -2,7 +2,7 @@
 
 use crate::model::engine::container_spec::DeviceMapping;
 
-/// A device of the host inside the container; all of `rwm` where it is not said.
+/// Parses a device mapping. Permissions default to `rwm`.
 pub fn parse(text: &str) -> Result<DeviceMapping, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (host, container, mode) = match parts.as_slice() {
@@ -40,7 +40,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn devices_are_taken_apart() {
+    fn parses_device_mappings() {
         for (text, host, container, mode) in [
             ("/dev/fb0", "/dev/fb0", "/dev/fb0", "rwm"),
             ("/dev/fb0:r", "/dev/fb0", "/dev/fb0", "r"),

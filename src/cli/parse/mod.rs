@@ -1,7 +1,7 @@
-//! Docker's flag syntaxes as pure functions from text to the shapes of the Engine API.
+//! Pure parsers from Docker's flag syntaxes to Engine API types.
 //!
-//! Each error text is what Docker prints behind `invalid argument "…" for "--flag" flag:`. No file,
-//! environment or socket is looked at here.
+//! Each error message is what Docker prints after `invalid argument "…" for "--flag" flag:`.
+//! Nothing here reads files, the environment or sockets.
 
 pub mod csv;
 pub mod device;
@@ -15,8 +15,8 @@ pub mod words;
 
 use argh::{FlagInfo, FlagInfoKind};
 
-/// Checks the value of one flag before argh sees it, so that the error can name the flag as Docker
-/// does. Lists are told apart by the flag's name, everything else by the kind of value.
+/// Validates a flag's value before argh sees it, so that the error names the flag as Docker does.
+/// List flags are dispatched by flag name, all others by value type.
 pub fn check(flag: &FlagInfo<'_>, text: &str) -> Result<(), String> {
     let FlagInfoKind::Option { arg_name } = flag.kind else {
         return value::boolean(text).map(drop);

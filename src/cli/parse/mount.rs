@@ -5,7 +5,7 @@ use crate::model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, Vol
 use crate::model::engine::{Driver, Labels};
 use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
-/// Keys that are true when they stand alone.
+/// Boolean keys that may appear without a value.
 const FLAGS: [&str; 7] = [
     "readonly",
     "ro",
@@ -16,7 +16,7 @@ const FLAGS: [&str; 7] = [
     "bind-create-src",
 ];
 
-/// One mount; the type is `volume` where it is not said.
+/// Parses one mount. The type defaults to `volume`.
 pub fn parse(text: &str) -> Result<Mount, String> {
     let text = text.trim();
     if text.is_empty() {
@@ -54,7 +54,7 @@ pub fn parse(text: &str) -> Result<Mount, String> {
     Ok(mount)
 }
 
-/// Sets one option; false when there is none of that name.
+/// Sets one option. Returns false for an unknown key.
 fn set(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String> {
     let bad = || format!("invalid value for {key}: {value}");
     let flag = || value::boolean(value).map_err(|_why| bad());
@@ -119,7 +119,7 @@ fn insert(map: &mut Labels, pair: &str) {
     map.insert(key.to_owned(), value.to_owned());
 }
 
-/// What no combination of options may violate.
+/// Validates the combination of options.
 fn check(mount: &Mount) -> Result<(), String> {
     if mount.r#type.is_empty() {
         return Err("type is required".to_owned());
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_mounts_are_told_in_dockers_words() {
+    fn invalid_mounts_get_dockers_messages() {
         for (text, why) in [
             ("", "value is empty"),
             ("foo", "invalid field 'foo' must be a key=value pair"),

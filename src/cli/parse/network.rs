@@ -3,7 +3,7 @@
 use super::csv;
 use crate::model::engine::task::NetworkAttachmentConfig;
 
-/// A network that the service's tasks are attached to.
+/// Parses one network attachment.
 pub fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {
     let mut network = NetworkAttachmentConfig::default();
     if !is_long(text) {
@@ -33,7 +33,7 @@ pub fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {
     Ok(network)
 }
 
-/// Whether somewhere a word, `=` and a word follow each other: Docker's test for the long form.
+/// Docker's test for the long syntax: the text contains `word=word`.
 pub(super) fn is_long(text: &str) -> bool {
     let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.match_indices('=').any(|(at, _)| {
@@ -47,7 +47,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn both_forms() {
+    fn parses_short_and_long_syntax() {
         assert_eq!(parse("front").unwrap().target, "front");
         let network = parse("name=n,alias=a,alias=b,driver-opt=k=v").unwrap();
         assert_eq!((network.target.as_str(), network.aliases.len()), ("n", 2));

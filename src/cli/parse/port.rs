@@ -1,5 +1,5 @@
-//! `--publish`: `[[IP:]PUBLISHED:]TARGET[/PROTOCOL]` with ranges, and
-//! `target=,published=,protocol=,mode=,host_ip=`, and what Docker does not have: `interface=`,
+//! Parses `--publish`: the short syntax `[[IP:]PUBLISHED:]TARGET[/PROTOCOL]` with ranges, the long
+//! syntax `target=,published=,protocol=,mode=,host_ip=`, and skep's extensions `interface=`,
 //! `source=client` and `proxy-protocol=v1|v2`.
 
 use std::net::IpAddr;
@@ -7,13 +7,13 @@ use std::net::IpAddr;
 use super::{csv, network};
 use crate::model::engine::service::PortConfig;
 
-/// Every port that one `--publish` stands for.
+/// Expands one `--publish` value into its ports.
 pub fn parse(text: &str) -> Result<Vec<PortConfig>, String> {
     if network::is_long(text) { parse_long(text).map(|port| vec![port]) } else { parse_short(text) }
 }
 
-/// What `--publish-rm` names, in any form of `--publish`: of that only the target port and its protocol
-/// count, and the mode where it is named.
+/// Parses `--publish-rm`, which accepts any `--publish` syntax. Only the target port, the protocol
+/// and an explicit mode are matched.
 pub fn parse_removal(text: &str) -> Result<Vec<Removal>, String> {
     let has_mode = text.to_lowercase().contains("mode=");
     let removal = |port: PortConfig| Removal {
@@ -24,17 +24,17 @@ pub fn parse_removal(text: &str) -> Result<Vec<Removal>, String> {
     Ok(parse(text)?.into_iter().map(removal).collect())
 }
 
-/// Ports that are to be published no more.
+/// Selects the published ports to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Removal {
     target: u32,
     protocol: String,
-    /// `None`: in any mode.
+    /// `None` matches any mode.
     mode: Option<String>,
 }
 
 impl Removal {
-    /// Whether this port is one of them.
+    /// Whether `port` matches.
     pub fn takes(&self, port: &PortConfig) -> bool {
         self.target == port.target_port
             && self.protocol == port.protocol
@@ -65,7 +65,7 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
                 check_address(value)?;
                 value.clone_into(&mut port.host_ip);
             }
-            // Names of links have large and small letters.
+            // Interface names are case-sensitive.
             ("interface", _) => {
                 let name = field.split_once('=').map_or("", |(_, name)| name);
                 name.clone_into(&mut port.interface);
@@ -84,7 +84,7 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
     if port.source == "client" && !port.proxy_protocol.is_empty() {
         return Err("a port has source=client or a proxy-protocol, not both".to_owned());
     }
-    // What is usual is not shown by the service either.
+    // Omit the default, as the daemon does when it reports the service.
     let usual = if port.publish_mode == "host" { "client" } else { "gateway" };
     if port.source == usual || !port.proxy_protocol.is_empty() {
         port.source.clear();
@@ -145,7 +145,7 @@ fn parse_short(text: &str) -> Result<Vec<PortConfig>, String> {
         .collect())
 }
 
-/// `80` or `80-89`; the second not below the first.
+/// Parses `80` or an ascending range such as `80-89`.
 fn range(text: &str) -> Option<(u16, u16)> {
     let digits = |text: &str| -> Option<u16> {
         let plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_a_port() {
+    fn parses_every_port_syntax() {
         for (text, expected) in [
             ("80", ":0>80/tcp ingress"),
             ("80:80", ":80>80/tcp ingress"),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn whom_a_task_sees_and_where_it_listens() {
+    fn parses_source_proxy_protocol_and_interface() {
         let port = |text: &str| parse(&format!("target=80,{text}")).map(|ports| ports[0].clone());
         assert_eq!(port("source=client").unwrap().source, "client");
         assert_eq!(port("source=gateway").unwrap().source, "");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_names_a_target() {
+    fn removal_matches_by_target_port() {
         let port = &parse("target=80,published=8080,mode=host").unwrap()[0];
         for (text, takes) in [
             ("80", true),

@@ -1,4 +1,5 @@
-//! The small syntaxes: numbers, sizes, durations, booleans, `K=V` lists, hosts, ulimits, filters.
+//! Parsers for simple flag values: numbers, sizes, durations, booleans, `K=V` lists, hosts, ulimits
+//! and filters.
 
 use std::net::IpAddr;
 
@@ -41,7 +42,7 @@ pub fn bytes(text: &str) -> Result<i64, String> {
     units::parse_ram(text).map_err(|e| e.to_string())
 }
 
-/// A truth value as Go's `ParseBool` reads it.
+/// Parses a boolean as Go's `ParseBool` does.
 pub fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -62,7 +63,7 @@ pub fn env(text: &str) -> Result<(&str, Option<&str>), String> {
     Ok((key, value))
 }
 
-/// A label: a key without blanks, perhaps with a value.
+/// Validates a label: a key without whitespace and an optional value.
 pub fn label(text: &str) -> Result<(), String> {
     let key = text.split('=').next().unwrap_or("");
     let key = key.trim_start_matches([' ', '\t', '\n', '\r']);
@@ -93,7 +94,7 @@ pub fn host(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), address.trim().to_owned()))
 }
 
-/// Blocks of addresses with commas between them.
+/// Parses a comma-separated list of CIDR blocks.
 pub fn pools(text: &str) -> Result<Vec<String>, String> {
     let pool = |text: &str| match text.trim().parse::<Subnet>() {
         Ok(pool) => Ok(pool.to_string()),
@@ -190,7 +191,7 @@ pub fn filter(text: &str) -> Result<Filter, String> {
     Ok((key.trim().to_lowercase(), value.trim().to_owned()))
 }
 
-/// `spread=node.labels.X` as the descriptor behind `spread=`.
+/// Parses `spread=node.labels.X` and returns the descriptor after `spread=`.
 pub fn preference(text: &str) -> Result<String, String> {
     let Some((strategy, descriptor)) = text.split_once('=') else {
         let form = "placement preference must be of the format \"<strategy>=<arg>\"";
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bad_values_are_told_in_dockers_words() {
+    fn invalid_values_get_dockers_messages() {
         for (error, why) in [
             (env("=x").unwrap_err(), "invalid environment variable: =x"),
             (label("=x").unwrap_err(), "invalid label '=x': empty name"),
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn good_values_are_taken_apart() {
+    fn valid_values_are_parsed() {
         assert_eq!(env("A=b=c"), Ok(("A", Some("b=c"))));
         assert_eq!(env("A"), Ok(("A", None)));
         assert_eq!(host("h:::1"), Ok(("h".to_owned(), "::1".to_owned())));

@@ -1,9 +1,9 @@
-//! `--entrypoint` and `--args`: one text cut into words as a shell would.
+//! Shell-style word splitting for `--entrypoint` and `--args`.
 
 /// The words of a command.
 pub type Words = Vec<String>;
 
-/// Cuts at blanks; knows single and double quotes, backslashes and `#` comments.
+/// Splits at whitespace. Supports single and double quotes, backslashes and `#` comments.
 pub fn parse(text: &str) -> Result<Words, String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -47,7 +47,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn words_are_cut_as_a_shell_cuts_them() {
+    fn splits_words_like_a_shell() {
         for (text, words) in [
             ("", &[][..]),
             ("sh -c 'ls -l'", &["sh", "-c", "ls -l"]),

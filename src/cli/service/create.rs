@@ -1,4 +1,4 @@
-//! `service create`: flags into a `ServiceSpec`, the request, the wait.
+//! `service create`: builds a `ServiceSpec` from flags, sends it and waits for convergence.
 
 use std::path::{Component, Path};
 
@@ -20,7 +20,7 @@ use crate::model::engine::task::{
 use crate::model::engine::{Created, Driver, Empty, Labels};
 use crate::model::spec_check::check_port_count;
 
-/// Creates a service and waits until it is stable, unless told not to.
+/// Creates a service and, unless detached, waits until it converges.
 pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     refuse(&unsupported(&args))?;
     let (detach, quiet, resolve) = (args.detach, args.quiet, !args.no_resolve_image);
@@ -46,7 +46,7 @@ pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     progress::wait(ctx, &created.id, &created.id, quiet)
 }
 
-/// Flags of Docker whose promise cannot be kept yet: refused, never ignored.
+/// Docker flags that skep does not support yet. They are rejected, never ignored.
 fn unsupported(args: &Create) -> Vec<(&'static str, bool)> {
     vec![
         ("--credential-spec", args.credential_spec.is_some()),
@@ -54,7 +54,7 @@ fn unsupported(args: &Create) -> Vec<(&'static str, bool)> {
     ]
 }
 
-/// Refuses the first flag that was given.
+/// Fails on the first of these flags that was given.
 pub fn refuse(flags: &[(&'static str, bool)]) -> Result<(), CliError> {
     match flags.iter().find(|(_, given)| *given) {
         Some((flag, _)) => Err(plain(format!("{flag} is not yet supported by skep"))),
@@ -62,7 +62,7 @@ pub fn refuse(flags: &[(&'static str, bool)]) -> Result<(), CliError> {
     }
 }
 
-/// The spec that the flags ask for.
+/// Builds the spec from the flags.
 pub fn spec(args: Create) -> Result<ServiceSpec, CliError> {
     let mode = mode(&args)?;
     let labels = labels(&args.label);
@@ -172,19 +172,19 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
     })
 }
 
-/// Refuses too many ports before a registry is asked and megabytes of JSON are sent.
+/// Rejects too many ports early, before a registry lookup and a request of several megabytes.
 pub fn port_count(spec: &ServiceSpec) -> Result<(), CliError> {
     let count = spec.endpoint_spec.as_ref().map_or(0, |endpoint| endpoint.ports.len());
     check_port_count(count).map_err(|bad| plain(bad.0))
 }
 
-/// `ip host`, as the API wants what `--host host:ip` says.
+/// Converts `--host host:ip` to the API's `ip host`.
 pub fn host(text: &str) -> Option<String> {
     value::host(text).ok().map(|(name, address)| format!("{address} {name}"))
 }
 
-/// A mount whose source is named from the current directory, by its whole path. As with Docker only what begins
-/// with a dot is: all else may be a volume.
+/// Makes a relative mount source absolute. As in Docker, only a source that starts with a dot is
+/// relative; anything else may be a volume name.
 pub fn from_here(mut mount: Mount) -> Mount {
     if mount.source.starts_with('.')
         && let Ok(mut path) = std::env::current_dir()
@@ -253,7 +253,7 @@ pub fn spread(over: &str) -> PlacementPreference {
     PlacementPreference { spread: Some(SpreadOver { spread_descriptor: over.to_owned() }) }
 }
 
-/// A log driver, where one or an option of one was named.
+/// The log driver, if a driver or a log option was given.
 pub fn log_driver(name: Option<&str>, options: &[String]) -> Option<Driver> {
     if name.is_none() && options.is_empty() {
         return None;
@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_that_begins_with_a_dot_is_in_the_current_directory() {
+    fn source_starting_with_a_dot_is_relative_to_the_current_directory() {
         let here = std::env::current_dir().unwrap();
         let above = here.parent().unwrap();
         for (source, expected) in [

@@ -1,17 +1,17 @@
-//! `--env` and `--env-file`: what a container's environment becomes.
+//! Builds a container's environment from `--env` and `--env-file`.
 
 use std::collections::BTreeSet;
 
 use crate::cli::CliError;
 use crate::cli::text_input::{self, Problem, is_blank};
 
-/// Bytes of a file with variables.
+/// Maximum size of an env file.
 const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Characters of an invalid name that an error shows.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// Variables of files and flags in their order; a later one replaces an earlier one of its name.
+/// Merges the variables from files, then flags. For a repeated name, the last value wins.
 pub fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError> {
     let mut all = Vec::new();
     for path in files {
@@ -50,13 +50,13 @@ pub fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
     from_files.filter_map(|variable| warning(variable.split_once('=')?)).collect()
 }
 
-/// Puts a variable in the place of that of its name, or at the end.
+/// Replaces the variable of the same name in place, or appends it.
 pub fn put(variables: &mut Vec<String>, new: String) {
     let name = name(&new).to_owned();
     let mut new = Some(new);
     variables.retain_mut(|old| {
         if self::name(old) == name {
-            // Of several of one name the last would count.
+            // Drop duplicates, because the last one would win.
             let Some(new) = new.take() else { return false };
             *old = new;
         }
@@ -74,8 +74,8 @@ fn is_comment(line: &str) -> bool {
     line.trim_start_matches(is_blank).starts_with('#')
 }
 
-/// The variables of a file: `K=V`, or `K` alone for one's own, `#` for comments. As in Docker, a
-/// value is taken literally, including quotes.
+/// Parses an env file: `K=V`, `K` alone to inherit the caller's value, and `#` comments. As in
+/// Docker, values are literal, including quotes.
 fn lines(text: &str, own: impl Fn(&str) -> Option<String>) -> Result<Vec<String>, Problem> {
     let mut out = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_variables() {
+    fn parses_an_env_file() {
         let own = |name: &str| (name == "HOME").then(|| "/root".to_owned());
         for (text, variables) in [
             ("", &[][..]),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_a_name_counts() {
+    fn last_value_of_a_name_wins() {
         let flags = ["A=1", "B=2", "A=3", "AB=4"].map(str::to_owned);
         assert_eq!(merged(&[], &flags).unwrap(), ["B=2", "A=3", "AB=4"]);
     }

@@ -1,4 +1,4 @@
-//! The flags of health checks.
+//! Applies the `--health-*` and `--no-healthcheck` flags.
 
 use crate::cli::CliError;
 use crate::cli::args::create::Create;
@@ -6,7 +6,7 @@ use crate::cli::args::update::Update;
 use crate::cli::error::plain;
 use crate::model::engine::container_spec::HealthConfig;
 
-/// What the flags of one command say.
+/// The health check flags of `create` or `update`.
 #[derive(Debug)]
 pub struct Flags<'a> {
     command: Option<&'a str>,
@@ -39,7 +39,7 @@ macro_rules! flags_of {
 flags_of!(Create);
 flags_of!(Update);
 
-/// Edits a check as the flags say, with Docker's rules.
+/// Applies the flags to `check`, with Docker's rules.
 pub fn apply(check: &mut Option<HealthConfig>, flags: &Flags<'_>) -> Result<(), CliError> {
     let times = [flags.interval, flags.timeout, flags.start_period, flags.start_interval];
     let given =

@@ -8,7 +8,8 @@ use crate::model::engine::image::DistributionInspect;
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
 use crate::model::image_ref::Reference;
 
-/// The image that every skep packs of itself: it differs between nodes, so it is never pinned.
+/// The image that each node builds from its own skep binary. It differs between nodes, so it is
+/// never pinned.
 const OWN_IMAGE: &str = "skep/hello";
 
 /// The outcome of [`pin`]. The daemon needs it to choose an image for a tag without a digest.
@@ -34,8 +35,8 @@ impl Lookup {
     }
 }
 
-/// Adds `:latest` where there is no tag and, if `resolve`, the digest and the platforms that the
-/// image has. An image that cannot be asked for is a warning, not an error.
+/// Adds `:latest` if there is no tag and, if `resolve`, the image's digest and platforms. A failed
+/// registry lookup is a warning, not an error.
 ///
 /// `auth` is the `X-Registry-Auth` value that the create or update request will carry, if any.
 pub fn pin(
@@ -46,11 +47,11 @@ pub fn pin(
 ) -> Result<Lookup, CliError> {
     let Some(container) = &mut template.container_spec else { return Ok(Lookup::Skipped) };
     if Reference::parse(&container.image).is_err() {
-        // The daemon says what is wrong with it.
+        // The daemon reports the invalid reference.
         return Ok(Lookup::Skipped);
     }
     container.image = with_tag(&container.image);
-    // Those of an earlier image say nothing about this one.
+    // The previous image's platforms do not apply to this one.
     if let Some(placement) = &mut template.placement {
         placement.platforms.clear();
     }
@@ -102,8 +103,8 @@ fn look_up(
     Ok(found)
 }
 
-/// Gives a service that was read again the image and the platforms that [`pin`] has found for it before: a
-/// registry is asked, and the user warned, once.
+/// Copies an earlier [`pin`] result into a refetched spec, so that a retry neither queries the
+/// registry nor warns again.
 pub fn pin_as(template: &mut TaskSpec, before: &TaskSpec) {
     if let (Some(container), Some(pinned)) = (&mut template.container_spec, &before.container_spec)
     {
@@ -138,7 +139,7 @@ mod tests {
     use crate::model::engine::container_spec::ContainerSpec;
 
     #[test]
-    fn what_was_pinned_is_put_into_what_was_read_again() {
+    fn pinned_image_is_copied_into_a_refetched_spec() {
         let task = |image: &str, platform: &str, constraint: &str| TaskSpec {
             container_spec: Some(ContainerSpec {
                 image: image.to_owned(),

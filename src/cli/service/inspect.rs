@@ -8,7 +8,7 @@ use crate::cli::error::plain;
 use crate::cli::format;
 use crate::model::engine::service::Service;
 
-/// Prints services as JSON, through a template, or for people.
+/// Prints services as JSON, through a template, or in the `--pretty` layout.
 pub fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     let is_pretty = format::is_pretty(args.pretty, args.format.as_deref())?;
     let mut found = Vec::new();

@@ -1,7 +1,7 @@
-//! The add and remove pairs of `service update`: pure edits of a spec's lists.
+//! Applies the `--*-add` and `--*-rm` flags of `service update` to a spec's lists.
 //!
-//! What stays keeps its place, and what is added comes last: another order would be another spec, which
-//! replaces every task, and the first name server is the one that is asked. (Docker sorts most lists.)
+//! Existing entries keep their order and new ones are appended. Reordering would change the spec
+//! and replace every task, and the order of name servers is significant. (Docker sorts most lists.)
 
 use crate::cli::parse::port::Removal;
 use crate::model::engine::Labels;
@@ -12,7 +12,7 @@ use crate::model::resource::Generic;
 
 use super::environment;
 
-/// Adds `K=V` and removes by key; what is added after it was removed stays.
+/// Removes by key, then adds `K=V`, so a key that is in both lists is kept.
 pub fn map(map: &mut Labels, remove: &[String], add: &[String]) {
     for key in remove {
         map.remove(key);
@@ -23,7 +23,7 @@ pub fn map(map: &mut Labels, remove: &[String], add: &[String]) {
     }
 }
 
-/// Environment variables by name.
+/// Edits environment variables, keyed by name.
 pub fn env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     for variable in add {
         let own = std::env::var(variable).ok().map(|value| format!("{variable}={value}"));
@@ -37,7 +37,7 @@ pub fn env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     });
 }
 
-/// Whole values.
+/// Edits a list of plain values.
 pub fn values(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     for value in add {
         if !list.contains(value) {
@@ -47,7 +47,7 @@ pub fn values(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     list.retain(|value| !remove.contains(value));
 }
 
-/// Puts `new` in the place of what is the `same` thing, or at the end.
+/// Replaces the entry for which `same` holds with `new`, or appends `new`.
 fn put<T>(list: &mut Vec<T>, new: T, same: impl Fn(&T, &T) -> bool) {
     match list.iter().position(|old| same(old, &new)) {
         Some(at) => list[at] = new,
@@ -55,7 +55,7 @@ fn put<T>(list: &mut Vec<T>, new: T, same: impl Fn(&T, &T) -> bool) {
     }
 }
 
-/// Mounts by target.
+/// Edits mounts, keyed by target.
 pub fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
     for new in add {
         put(list, new.clone(), |old, new| old.target == new.target);
@@ -63,8 +63,8 @@ pub fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
     list.retain(|mount| !remove.contains(&mount.target));
 }
 
-/// Ports by target port and protocol; one that is published twice is refused. One that is there already stays
-/// as it is, also where the cluster chooses its number.
+/// Edits ports, removing by target port and protocol. Publishing a port twice is an error. Adding
+/// an existing entry changes nothing, even if the cluster assigns its number.
 pub fn ports(
     list: &mut Vec<PortConfig>,
     remove: &[Vec<Removal>],
@@ -98,7 +98,7 @@ pub fn ports(
     Ok(())
 }
 
-/// Ulimits by name.
+/// Edits ulimits, keyed by name.
 pub fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
     list.retain(|limit| !remove.contains(&limit.name));
     for new in add {
@@ -106,7 +106,7 @@ pub fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
     }
 }
 
-/// Devices by their path in the container.
+/// Edits devices, keyed by container path.
 pub fn devices(list: &mut Vec<DeviceMapping>, remove: &[String], add: &[DeviceMapping]) {
     list.retain(|device| !remove.contains(&device.path_in_container));
     for new in add {
@@ -114,7 +114,7 @@ pub fn devices(list: &mut Vec<DeviceMapping>, remove: &[String], add: &[DeviceMa
     }
 }
 
-/// Reserved resources that only users know, `KIND=COUNT`; removed by kind.
+/// Edits generic resource reservations: added as `KIND=COUNT`, removed by kind.
 pub fn generic(
     list: &mut Vec<GenericResource>,
     remove: &[String],
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_added_and_removed() {
+    fn string_entries_are_added_and_removed() {
         let mut env = texts(&["A=1", "B=2", "C=3"]);
         self::env(&mut env, &texts(&["C", "B"]), &texts(&["A=9", "B=8"]));
         assert_eq!(env, ["A=9", "B=8"]);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_reserved_is_counted_and_removed_by_kind() {
+    fn generic_resources_are_updated_and_removed_by_kind() {
         let mut list = Vec::new();
         generic(&mut list, &[], &texts(&["gpu=1", "cam=2"])).unwrap();
         let before = list.clone();

@@ -1,4 +1,4 @@
-//! `service logs`: frames of the daemon's stream, each line with its task and node in front.
+//! `service logs`: prints the daemon's log frames, prefixing each line with its task and node.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -23,7 +23,7 @@ use crate::model::engine::stream::{
 };
 use crate::model::engine::task::{LocalTasks, Task};
 
-/// Bytes of one frame.
+/// Maximum frame size.
 const FRAME_BYTES_MAX: u32 = 16 << 20;
 
 /// Part of Docker's error for a cluster without a quorum.
@@ -135,8 +135,8 @@ fn request(route: &str, args: &Logs) -> Result<String, CliError> {
     Ok(request)
 }
 
-/// Seconds since 1970 of an RFC 3339 time, a date, a Unix time, or an age like `42m`. What names no zone is
-/// in the user's own; 0 is no age, but the beginning.
+/// Converts an RFC 3339 time, a date, a Unix time or a duration such as `42m` to Unix seconds. A
+/// time without a zone is local. `0` means the epoch, not a zero duration.
 fn moment(text: &str, now: u64, own: impl FnOnce() -> TimeZone) -> Result<String, CliError> {
     if text != "0"
         && let Ok(nanos) = parse_duration(text)
@@ -218,7 +218,7 @@ fn frames(
     }
 }
 
-/// `web.1.TASKID@node    | ` for each task, made once.
+/// Builds and caches each task's `web.1.TASKID@node | ` prefix.
 struct Prefixes<'a> {
     names: Names<'a>,
     known: BTreeMap<(String, String, String), String>,
@@ -296,7 +296,7 @@ impl Prefixes<'_> {
     }
 }
 
-/// Up to the first blank, and what follows it.
+/// Splits at the first space.
 fn word(text: &[u8]) -> (&[u8], &[u8]) {
     match text.iter().position(|byte| *byte == b' ') {
         Some(at) => (&text[..at], &text[at + 1..]),
@@ -304,7 +304,7 @@ fn word(text: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
-/// Undoes URL escapes.
+/// Decodes URL escapes.
 fn decode(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::new();
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn since_is_in_the_users_zone_where_it_names_none() {
+    fn since_without_a_zone_is_local_time() {
         let east = || TimeZone::fixed(jiff::tz::offset(2));
         for (text, expected) in [
             ("1970-01-02T01:00:00", "82800.000000000"),
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_are_undone() {
+    fn url_escapes_are_decoded() {
         assert_eq!(decode("a%2Cb+c%"), "a,b c%");
     }
 }

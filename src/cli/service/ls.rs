@@ -53,7 +53,7 @@ fn line(service: &Service) -> Row {
     ])
 }
 
-/// A service's mode in words.
+/// The display name of a service's mode.
 pub fn mode(service: &Service) -> &'static str {
     let mode = &service.spec.mode;
     if mode.global.is_some() {
@@ -86,7 +86,7 @@ fn replicas(service: &Service) -> String {
     text
 }
 
-/// Ingress ports, neighbours in one range: `*:80-81->80-81/tcp`.
+/// Formats ingress ports, merging consecutive ones into ranges: `*:80-81->80-81/tcp`.
 fn ports(ports: &[PortConfig]) -> String {
     let mut sorted: Vec<&PortConfig> =
         ports.iter().filter(|port| port.publish_mode == "ingress").collect();

@@ -1,4 +1,4 @@
-//! `service …`: each command in a file of its own; the short ones here.
+//! The `service` subcommands. `rm` and `rollback` are here; the others have their own modules.
 
 pub mod create;
 pub mod environment;
@@ -40,7 +40,7 @@ pub fn run(command: ServiceCommand, ctx: &mut Context) -> Result<(), CliError> {
     }
 }
 
-/// A service by its id, name or the beginning of its id.
+/// Fetches a service by ID, name or ID prefix.
 fn find(client: &Client, name: &str) -> Result<Service, CliError> {
     client.get(&path(name)).map_err(|error| not_found(error, name))
 }
@@ -49,7 +49,7 @@ fn path(name: &str) -> String {
     format!("/services/{}", encode(name))
 }
 
-/// Docker's words for a service that is not there.
+/// Maps a 404 to Docker's "No such service" message.
 fn not_found(error: CliError, name: &str) -> CliError {
     if error.is_not_found() { plain(format!("Error: No such service: {name}")) } else { error }
 }

@@ -13,8 +13,8 @@ fn look_up(client: &Client, name: &str) -> Result<NetworkResource, CliError> {
     client.get(&format!("/networks/{}", encode(name)))
 }
 
-/// Takes the service off some networks and puts it on others. A spec names networks by their ids,
-/// so the daemon is asked for each.
+/// Removes and adds network attachments. A spec refers to networks by ID, so each name is resolved
+/// through the daemon.
 pub fn change(
     client: &Client,
     spec: &mut ServiceSpec,
@@ -42,7 +42,7 @@ pub fn change(
     Ok(())
 }
 
-/// Replaces the ids of networks by their names, for people; one that is gone keeps its id.
+/// Replaces network IDs with names for display. A deleted network keeps its ID.
 pub fn name(client: &Client, spec: &mut ServiceSpec) {
     for network in &mut spec.task_template.networks {
         if let Ok(found) = look_up(client, &network.target) {

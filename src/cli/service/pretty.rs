@@ -12,7 +12,7 @@ use crate::model::engine::container_spec::{ContainerSpec, HealthConfig};
 use crate::model::engine::service::{PortConfig, Service, UpdateConfig};
 use crate::model::engine::task::{ResourceRequirements, TaskSpec};
 
-/// A service in Docker's layout for people, seen from `now` in microseconds since 1970.
+/// Renders a service in Docker's `--pretty` layout. `now` is in Unix microseconds.
 pub fn text(service: &Service, now: i64) -> String {
     let mut out = String::new();
     match write(&mut out, service, now) {
@@ -89,7 +89,7 @@ fn ports(out: &mut String, ports: &[PortConfig]) -> fmt::Result {
             "\n  TargetPort = {}\n  PublishMode = {}",
             port.target_port, port.publish_mode
         )?;
-        // Docker has none of these.
+        // skep extensions that Docker does not print.
         for (name, value) in [
             ("HostIP", &port.host_ip),
             ("Interface", &port.interface),
@@ -101,7 +101,7 @@ fn ports(out: &mut String, ports: &[PortConfig]) -> fmt::Result {
             }
         }
     }
-    // Docker's template leaves a blank behind the last port.
+    // Docker's template leaves a space after the last port.
     write!(out, "{}", if ports.is_empty() { "" } else { " " })
 }
 
@@ -116,7 +116,7 @@ fn health(out: &mut String, check: &HealthConfig) -> fmt::Result {
     }
     write!(out, "\n  Tests:")?;
     check.test.iter().try_for_each(|word| write!(out, "\n\t Test = {word}"))?;
-    // And one behind the last test.
+    // Docker's template leaves a space after the last test.
     write!(out, " ")
 }
 

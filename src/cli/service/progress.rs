@@ -1,8 +1,8 @@
-//! The attached wait of `create`, `update`, `scale` and `rollback`.
+//! Waits for convergence after `create`, `update`, `scale` and `rollback`, showing progress.
 //!
-//! [`Watch`] is pure: what the daemon says and the time go in, lines to show and the end come out.
-//! [`wait`] asks every [`POLL_MILLIS`], draws, and listens for Ctrl-C, which leaves the operation
-//! running. On a pipe only lines that changed are printed.
+//! [`Watch`] is a pure state machine: it takes the daemon's state and the time, and returns lines
+//! to show and the outcome. [`wait`] polls every [`POLL_MILLIS`], draws, and handles Ctrl-C, which
+//! leaves the operation running. On a pipe, only changed lines are printed.
 
 use std::os::fd::AsFd;
 use std::time::Instant;
@@ -23,10 +23,10 @@ use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 
-/// Milliseconds between two looks.
+/// Poll interval in milliseconds.
 const POLL_MILLIS: u16 = 200;
 
-/// Waits until a service is stable; `name` is what the user calls it.
+/// Waits until a service converges. `name` is the name that the user typed.
 pub fn wait(ctx: &mut Context, id: &str, name: &str, quiet: bool) -> Result<(), CliError> {
     let mut interrupted = SigSet::empty();
     interrupted.add(Signal::SIGINT);
@@ -75,7 +75,7 @@ fn watch(
         match poll(&mut fds, PollTimeout::from(POLL_MILLIS)) {
             Ok(0) | Err(nix::errno::Errno::EINTR) => {}
             Ok(_) => {
-                // Taken, or it would end the process as soon as it is let through again.
+                // Consume the signal, or it would kill the process once it is unblocked.
                 signals
                     .read_signal()
                     .map_err(|error| plain(format!("wait for signals: {error}")))?;
@@ -107,14 +107,14 @@ pub fn failed_task(client: &Client, service: &Service) -> Option<Task> {
     Names::new(client, false).find_task(id)
 }
 
-/// What was drawn so far.
+/// The lines currently on screen.
 #[derive(Debug, Default)]
 pub struct Screen {
     drawn: Vec<String>,
 }
 
 impl Screen {
-    /// Shows lines: over the earlier ones on a terminal, else those that are new.
+    /// Redraws in place on a terminal; otherwise prints only new lines.
     pub fn draw(&mut self, ctx: &mut Context, lines: &[String]) -> Result<(), CliError> {
         if lines == self.drawn {
             return Ok(());
