@@ -1,4 +1,5 @@
-//! One object of each kind with every field of level 1 filled, for the tests of what is stored.
+//! Test fixtures for the storage format: one object of each kind with every field of feature level
+//! 1 set.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -265,7 +266,6 @@ pub(crate) fn service() -> Service {
     }
 }
 
-/// A task.
 pub(crate) fn task() -> Task {
     Task {
         id: TaskId::new(5),
@@ -343,7 +343,7 @@ pub(crate) fn objects() -> Vec<Object> {
     ]
 }
 
-/// An entry that writes and removes each of these.
+/// An entry that puts and then removes each of `objects`.
 pub(crate) fn entry(objects: Vec<Object>) -> Entry {
     let ids: Vec<ObjectId> = objects.iter().map(Object::id).collect();
     let removed = ids.iter().copied().map(Change::Remove);
@@ -362,7 +362,7 @@ fn ports_v2(ports: &mut [Port]) {
     }
 }
 
-/// [`task`] as version 2 could tell it.
+/// [`task`] limited to the fields of format version 2.
 pub(crate) fn task_v2() -> Task {
     let mut task = task();
     ports_v2(&mut task.ports);
@@ -370,7 +370,7 @@ pub(crate) fn task_v2() -> Task {
     task
 }
 
-/// [`network`] as version 2 could tell it.
+/// [`network`] limited to the fields of format version 2.
 pub(crate) fn network_v2() -> Network {
     let Network { id, meta, name, labels, subnet, ingress, .. } = network();
     Network { meta, labels, ingress, ..Network::new(id, name, subnet) }
@@ -384,7 +384,7 @@ fn service_v2() -> Service {
     service
 }
 
-/// [`objects`] as version 2 could tell them.
+/// [`objects`] limited to the fields of format version 2.
 pub(crate) fn objects_v2() -> Vec<Object> {
     let mut node = node();
     node.description.routes.clear();
@@ -396,21 +396,21 @@ pub(crate) fn objects_v2() -> Vec<Object> {
     objects
 }
 
-/// What version 1 could say of a spec.
+/// Resets the fields that format version 1 lacks.
 fn spec_v1(spec: &mut TaskSpec) {
     spec.container.secrets.clear();
     spec.container.configs.clear();
     spec.on_disconnect = OnDisconnect::Keep;
 }
 
-/// [`task`] as version 1 could tell it.
+/// [`task`] limited to the fields of format version 1.
 pub(crate) fn task_v1() -> Task {
     let mut task = Task { generic: Vec::new(), adopted_from: None, ..task_v2() };
     spec_v1(&mut task.spec);
     task
 }
 
-/// [`objects`] as version 1 could tell them.
+/// [`objects`] limited to the kinds and fields of format version 1.
 pub(crate) fn objects_v1() -> Vec<Object> {
     let mut node = node();
     node.description.generic.truncate(1);

@@ -1,4 +1,4 @@
-//! What a user asks for: a service and everything in its specification.
+//! A service and its specification.
 //!
 //! The shapes follow the Engine API's `ServiceSpec`; units are in the names or the types.
 
@@ -35,36 +35,34 @@ pub type Labels = BTreeMap<String, String>;
 /// A service as the store holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// The service's id.
     pub id: ServiceId,
-    /// Version and times.
     pub meta: Meta,
-    /// What is wanted.
+    /// The desired state.
     pub spec: ServiceSpec,
-    /// What was wanted before the last update; one step deep.
+    /// The spec before the last update.
     pub previous_spec: Option<Box<ServiceSpec>>,
-    /// Index of the entry that last changed the spec: tells which tasks are of which spec.
+    /// Index of the Raft entry that last changed the spec. Tasks record it to identify their spec.
     pub spec_version: u64,
-    /// Published ports as leased: every `published` is set unless it is a host-mode port left open.
+    /// Allocated ports. `published` is set, except for host-mode ports whose number the node picks.
     pub ports: Vec<Port>,
-    /// How the last update goes.
+    /// Progress of the last update.
     pub update_status: Option<UpdateStatus>,
-    /// How often a job was started; `None` unless it is one.
+    /// `None` unless the service is a job.
     pub job: Option<JobStatus>,
     /// Its virtual addresses, at most one for each network; none in mode `dnsrr`.
     pub vips: Vec<Address>,
 }
 
-/// How often a job was started (swarmkit `api/objects.proto` JobStatus).
+/// The current run of a job (swarmkit `api/objects.proto` JobStatus).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStatus {
-    /// Raised by every update of the service: which of its tasks are of this run.
+    /// Incremented by every service update. Identifies the tasks of this run.
     pub iteration: u64,
-    /// When that was.
+    /// When this run started.
     pub last_execution: Wall,
 }
 
-/// What is wanted of a service. Legal only inside a [`super::spec_check::ValidSpec`].
+/// The desired state of a service. [`super::spec_check::ValidSpec`] is the validated form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
     /// Unique in the cluster.
@@ -73,19 +71,17 @@ pub struct ServiceSpec {
     pub labels: Labels,
     /// What each task runs.
     pub task: TaskSpec,
-    /// How many tasks.
     pub mode: Mode,
     /// How an update proceeds; swarm's defaults when absent.
     pub update: Option<UpdateConfig>,
     /// How a rollback proceeds; swarm's defaults when absent.
     pub rollback: Option<UpdateConfig>,
-    /// How the service is reached.
     pub endpoint: EndpointSpec,
 }
 
 impl ServiceSpec {
-    /// Whether tasks that were made for the other spec have to be looked at: an update replaces those
-    /// that [`super::task::Task::is_outdated`] names, and those that may not stay where they are.
+    /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that
+    /// are outdated ([`super::task::Task::is_outdated`]) or violate their placement.
     #[must_use]
     pub fn concerns_tasks(&self, other: &Self) -> bool {
         self.task != other.task || self.endpoint != other.endpoint
@@ -95,21 +91,18 @@ impl ServiceSpec {
 /// How many tasks a service has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// This many slots.
+    /// A fixed number of tasks.
     Replicated {
-        /// Number of slots.
         replicas: u64,
     },
-    /// One task on every node that fits.
+    /// One task on every eligible node.
     Global,
     /// Run to completion: `total` times, `max_concurrent` at once.
     ReplicatedJob {
-        /// At most this many at once.
         max_concurrent: u64,
-        /// This many completions.
         total: u64,
     },
-    /// Run to completion once on every node that fits.
+    /// Run to completion once on every eligible node.
     GlobalJob,
 }
 
@@ -156,7 +149,6 @@ impl TaskSpec {
 /// What one task runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskSpec {
-    /// The container.
     pub container: ContainerSpec,
     /// Limits and reservations.
     pub resources: Resources,
@@ -168,25 +160,25 @@ pub struct TaskSpec {
     pub log: Option<LogDriver>,
     /// Networks it is attached to, besides the ingress network.
     pub networks: Vec<NetworkAttachment>,
-    /// Raised by `--force`: replaces every task.
+    /// Incremented by `--force` to replace every task.
     pub force_update: u64,
-    /// What becomes of it while its node is cut off.
     pub on_disconnect: OnDisconnect,
 }
 
-/// What a worker does with a task while it hears of no manager.
+/// What a worker does with a task while it cannot reach a manager.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnDisconnect {
-    /// Runs it on, as swarm does: elsewhere a second one may run meanwhile.
+    /// Keeps it running, as swarm does. A replacement may run elsewhere at the same time.
     #[default]
     Keep,
-    /// Stops it after a lease, before the managers may start another: never two at once.
+    /// Stops it when its lease expires, before the managers may start a replacement, so two never
+    /// run at once.
     Stop,
 }
 
 impl OnDisconnect {
-    /// Where the user does not say: a task with a device and a reserved piece of something has that
-    /// for itself, so it must not run twice.
+    /// The default policy. A task with a device and a reserved generic resource needs exclusive
+    /// access, so it must not run twice.
     #[must_use]
     pub const fn usual(container: &ContainerSpec, resources: &Resources) -> Self {
         let alone = !container.devices.is_empty() && !resources.reserve_generic.is_empty();
@@ -205,9 +197,9 @@ pub struct ContainerSpec {
     pub command: Vec<String>,
     /// Replaces the image's command when not empty.
     pub args: Vec<String>,
-    /// Host name; may hold a template.
+    /// Host name; may contain a template.
     pub hostname: String,
-    /// `K=V` in the user's order; may hold templates.
+    /// `K=V` in the user's order; may contain templates.
     pub env: Vec<String>,
     /// Working directory; the image's when empty.
     pub dir: String,
@@ -223,11 +215,10 @@ pub struct ContainerSpec {
     pub read_only: bool,
     /// A tiny init as process 1; the node's default when absent.
     pub init: Option<bool>,
-    /// Signal that asks to stop; the image's, else SIGTERM, when empty.
+    /// Defaults to the image's stop signal, then SIGTERM, when empty.
     pub stop_signal: String,
     /// Time between that signal and SIGKILL; 10 s when absent.
     pub stop_grace: Option<Span>,
-    /// Mounts.
     pub mounts: Vec<Mount>,
     /// Extra lines for /etc/hosts in the form `IP name [alias…]`.
     pub hosts: Vec<String>,
@@ -241,7 +232,7 @@ pub struct ContainerSpec {
     pub cap_drop: Vec<String>,
     /// Resource limits of the processes.
     pub ulimits: Vec<Ulimit>,
-    /// Devices of the node (Docker's services have none).
+    /// Host devices (Docker's services do not support them).
     pub devices: Vec<Device>,
     /// No new privileges by setuid files.
     pub no_new_privileges: bool,
@@ -261,11 +252,8 @@ pub struct ContainerSpec {
 /// Resolver settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dns {
-    /// Servers.
     pub servers: Vec<IpAddr>,
-    /// Search domains.
     pub search: Vec<String>,
-    /// Options.
     pub options: Vec<String>,
 }
 
@@ -280,7 +268,7 @@ pub struct Ulimit {
     pub hard: i64,
 }
 
-/// One device of the node.
+/// A host device exposed to the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     /// Path on the node.
@@ -296,26 +284,23 @@ pub struct Device {
 pub struct Health {
     /// `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", command]`; empty inherits the image's.
     pub test: Vec<String>,
-    /// Between two checks.
+    /// Time between checks.
     pub interval: Option<Span>,
-    /// Of one check.
+    /// Timeout of one check.
     pub timeout: Option<Span>,
     /// Failures in a row that make a container unhealthy.
     pub retries: Option<u32>,
     /// After the start, failures do not count for this long.
     pub start_period: Option<Span>,
-    /// Between two checks in the start period.
+    /// Time between checks during the start period.
     pub start_interval: Option<Span>,
 }
 
-/// A mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     /// Absolute path in the container.
     pub target: String,
-    /// Not writable.
     pub read_only: bool,
-    /// What is mounted.
     pub kind: MountKind,
     /// The node creates the source of a bind mount as a directory if it is missing.
     #[serde(with = "Since::<2>")]
@@ -343,44 +328,42 @@ impl Mount {
     }
 }
 
-/// What is mounted.
+/// The type and source of a mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
-    /// A path of the node.
+    /// A bind mount of a host path.
     Bind {
-        /// Absolute path; may hold a template.
+        /// Absolute path; may contain a template.
         source: String,
-        /// How mounts below it travel.
         propagation: Propagation,
-        /// Mounts below it are left out.
+        /// Excludes submounts.
         non_recursive: bool,
     },
-    /// A volume; made on first use.
+    /// A volume, created on first use.
     Volume {
-        /// Name; empty makes an anonymous one. May hold a template.
+        /// Empty for an anonymous volume. May contain a template.
         name: String,
-        /// Labels of a volume made for this mount.
+        /// Labels for a volume that this mount creates.
         labels: Labels,
         /// Do not fill a new volume from the image.
         no_copy: bool,
-        /// A folder inside the volume; empty is its root.
+        /// A directory inside the volume; empty means its root.
         subpath: String,
     },
-    /// Memory.
+    /// An in-memory file system.
     Tmpfs {
-        /// 0 is half of the memory, as the kernel does.
+        /// 0 means the kernel's default, half of the memory.
         size_bytes: u64,
         /// Mode of the root; 0 is 1777.
         mode: u32,
     },
-    /// A path of the node, read-only, with a say in what is mounted below it: `bind-recursive`.
+    /// A read-only bind mount with an explicit `bind-recursive` option.
     BindReadOnly {
-        /// As of [`MountKind::Bind`].
+        /// As in [`MountKind::Bind`].
         source: String,
-        /// As of [`MountKind::Bind`].
         propagation: Propagation,
-        /// What is mounted below is read-only as well, or the task is refused where the kernel cannot
-        /// do that; otherwise it stays as it is.
+        /// Makes submounts read-only too, and rejects the task if the kernel cannot. If false,
+        /// submounts keep their flags.
         recursive: bool,
     },
 }
@@ -412,20 +395,18 @@ pub struct Resources {
     pub limit_memory_bytes: u64,
     /// 0 is no limit.
     pub limit_pids: u64,
-    /// 10⁻⁹ of a CPU that the scheduler sets aside.
+    /// Reserved CPU, in 10⁻⁹ of a CPU.
     pub reserve_nano_cpus: u64,
-    /// Memory that the scheduler sets aside.
     pub reserve_memory_bytes: u64,
     /// Counted resources: kind and number.
     pub reserve_generic: Vec<(String, u64)>,
 }
 
-/// When a task that ended is replaced.
+/// When an exited task is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartPolicy {
-    /// After which ends.
     pub condition: RestartCondition,
-    /// Before the successor starts.
+    /// Delay before the replacement starts.
     pub delay: Span,
     /// 0 is no limit.
     pub max_attempts: u64,
@@ -444,7 +425,7 @@ impl Default for RestartPolicy {
     }
 }
 
-/// After which ends a task is replaced.
+/// Which task exits cause a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartCondition {
     /// Never.
@@ -459,7 +440,7 @@ pub enum RestartCondition {
 /// Where tasks may run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// `key==value` or `key!=value`, checked when the spec was.
+    /// `key==value` or `key!=value`, validated with the spec.
     pub constraints: Vec<String>,
     /// `node.labels.X` or `engine.labels.X` to spread over.
     pub spread: Vec<String>,
@@ -478,30 +459,28 @@ pub struct LogDriver {
     pub options: Labels,
 }
 
-/// One network of a task.
+/// A task's attachment to a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkAttachment {
-    /// The network.
     pub network: NetworkId,
-    /// Names for the service on it.
+    /// DNS aliases of the service on this network.
     pub aliases: Vec<String>,
 }
 
 /// How a service is reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointSpec {
-    /// By a virtual address or by names only.
     pub mode: EndpointMode,
-    /// Published ports as asked for.
+    /// Published ports as requested.
     pub ports: Vec<Port>,
 }
 
-/// By a virtual address or by names only.
+/// How a service name resolves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndpointMode {
-    /// One address for the service.
+    /// To one virtual IP address.
     #[default]
     Vip,
-    /// The tasks' addresses.
+    /// To the tasks' addresses (DNS round robin).
     Dnsrr,
 }

@@ -1,7 +1,7 @@
-//! The one door through which a service specification becomes legal.
+//! Validates service specifications. This is the only way to construct a [`ValidSpec`].
 //!
-//! Texts are swarmkit's (`manager/controlapi/service.go`), so that clients which match them go on
-//! working.
+//! Error messages match swarmkit's (`manager/controlapi/service.go`), because clients match on
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -31,13 +31,13 @@ const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
 /// Prefixes of the kernel settings that belong to an IPC namespace.
 const IPC_SYSCTLS: [&str; 4] = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."];
 
-/// Most replicas of one service: a typing error must not fill a small board.
+/// Maximum replicas of one service, so that a typo cannot exhaust a small board.
 pub const REPLICAS_MAX: u64 = 100_000;
 
 /// Largest encoded specification. It must fit into one entry of the Raft log.
 pub const SPEC_BYTES_MAX: usize = 3 << 19;
 
-/// Bytes of a link's name (`IFNAMSIZ` without its end).
+/// Maximum length of an interface name (`IFNAMSIZ` without the NUL).
 const LINK_BYTES_MAX: usize = 15;
 
 /// A specification that passed every check.
@@ -65,13 +65,11 @@ impl TryFrom<ServiceSpec> for ValidSpec {
 pub struct BadSpec(pub String);
 
 impl ValidSpec {
-    /// The specification.
     #[must_use]
     pub const fn as_spec(&self) -> &ServiceSpec {
         &self.0
     }
 
-    /// The specification, owned.
     #[must_use]
     pub fn into_spec(self) -> ServiceSpec {
         self.0
@@ -82,7 +80,7 @@ impl ServiceSpec {
     /// Checks everything that can be checked without the rest of the cluster.
     ///
     /// # Errors
-    /// With swarm's text for the first rule that is broken.
+    /// Returns swarm's message for the first violated rule.
     pub fn validate(self) -> Result<ValidSpec, BadSpec> {
         check_size(&self)?;
         check_task(&self.task)?;
@@ -97,7 +95,7 @@ impl ServiceSpec {
     /// release, whose specifications must still decode, so [`validate`](Self::validate) omits them.
     ///
     /// # Errors
-    /// With the first rule that is broken.
+    /// Reports the first violated rule.
     pub fn validate_request(self) -> Result<ValidSpec, BadSpec> {
         self.task.container.mounts.iter().try_for_each(check_volume)?;
         self.validate()
@@ -260,7 +258,7 @@ fn check_resources(task: &TaskSpec) -> Result<(), BadSpec> {
     Ok(())
 }
 
-/// Less than [`NANO_CPUS_MIN`] in CPUs, as Go prints such a number.
+/// Formats a value below [`NANO_CPUS_MIN`] in CPUs, as Go prints it.
 fn small_cpus(nano: u64) -> String {
     let digits = nano.to_string();
     if nano >= 100_000 {
@@ -307,7 +305,7 @@ fn check_mode(spec: &ServiceSpec) -> Result<(), BadSpec> {
 /// Refuses more published ports of one service than a node can listen on.
 ///
 /// # Errors
-/// With both numbers.
+/// Reports the count and the limit.
 pub fn check_port_count(count: usize) -> Result<(), BadSpec> {
     if count <= LISTENERS_MAX {
         return Ok(());
@@ -350,7 +348,7 @@ fn check_endpoint(spec: &ServiceSpec) -> Result<(), BadSpec> {
     Ok(())
 }
 
-/// A task on its node's own network has nothing else: as with Docker's `run`.
+/// As with `docker run`, the host network excludes other networks and published ports.
 fn check_host_network(spec: &ServiceSpec) -> Result<(), BadSpec> {
     if !spec.task.is_on_host() {
         return Ok(());
@@ -367,7 +365,8 @@ fn check_host_network(spec: &ServiceSpec) -> Result<(), BadSpec> {
     Ok(())
 }
 
-/// Where a port listens and whom its tasks see: not Docker's, so the words are ours.
+/// Checks a port's bind address, interface and source mode. These are skep extensions, so the
+/// messages are not swarm's.
 fn check_reach(port: &Port) -> Result<(), BadSpec> {
     let link = &port.interface;
     if !link.is_empty() && port.host_ip.is_some() {

@@ -1,4 +1,4 @@
-//! The scheduled unit: a task, its states and its status.
+//! Tasks, the unit of scheduling, with their states and status.
 
 use std::net::Ipv4Addr;
 
@@ -11,17 +11,16 @@ use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Wall};
 
-/// A worker that has not heard of a leader for this long has stopped its tasks that are
-/// `on_disconnect=stop`; on its own monotonic clock.
+/// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
+/// measured on its monotonic clock.
 pub const LEASE: Span = Span::from_secs(5);
 
-/// Where no daemon stops them, the shims by their containers do: with the lease's end comes the stop
-/// signal, and SIGKILL after the task's own grace or this, whichever is shorter.
+/// If no daemon is running, the shim enforces the lease: it sends the stop signal at expiry, and
+/// SIGKILL after the shorter of the task's grace period and this.
 pub const LEASE_GRACE_SHIM: Span = Span::from_secs(1);
 
-/// Added to [`LEASE`] by a leader before it lets a replacement of such a task start: for
-/// [`LEASE_GRACE_SHIM`], for clocks that run at different rates, and for a leader that was replaced
-/// and did not know it yet.
+/// The leader waits [`LEASE`] plus this before it starts a replacement. It covers
+/// [`LEASE_GRACE_SHIM`], clock drift, and a deposed leader that has not noticed yet.
 pub const LEASE_MARGIN: Span = Span::from_secs(2);
 
 /// A task as the store holds it. It is never restarted: its successor is a new task in its slot.
@@ -31,42 +30,40 @@ pub struct Task {
     pub id: TaskId,
     /// Version and times.
     pub meta: Meta,
-    /// The service it belongs to.
     pub service: ServiceId,
-    /// That service's name when the task was made.
+    /// The service's name when the task was created.
     pub service_name: Name,
     /// 1… in a replicated service, 0 in a global one.
     pub slot: u64,
     /// Where it runs, once that is decided.
     pub node: Option<NodeId>,
-    /// What it runs.
     pub spec: TaskSpec,
     /// `spec_version` of the service that `spec` is from.
     pub spec_version: u64,
-    /// Labels of the service when the task was made.
+    /// The service's labels when the task was created.
     pub service_labels: Labels,
-    /// Ports of the service when the task was made: it is reached through these.
+    /// The service's ports when the task was created. Traffic reaches the task through these.
     pub ports: Vec<Port>,
     /// Its addresses, one for each network.
     pub addresses: Vec<Address>,
-    /// How far it may go; only the manager writes it and it only grows.
+    /// The desired state. Only the manager writes it, and it never moves backwards.
     pub desired: TaskState,
-    /// How far it is; only the worker writes it and it only grows.
+    /// The observed state. Only the worker writes it, and it never moves backwards.
     pub status: TaskStatus,
     /// Which run of a job it belongs to.
     pub job_iteration: u64,
-    /// A successor waits in `Ready` until this time (set by the restart delay), for the display
-    /// only: the manager's own deadline decides.
+    /// The end of the restart delay, during which a replacement waits in `Ready`. For display only:
+    /// the manager uses its own deadline.
     pub not_before: Option<Wall>,
-    /// What its node set aside for it of its generic resources.
+    /// The node's generic resources that are reserved for this task.
     pub generic: Vec<Generic>,
-    /// The task that it came after on a node that was cut off: the worker there made it by itself
-    /// ([`TaskId::successor`]), and the managers took it over later.
+    /// The predecessor, if a disconnected worker created this task itself ([`TaskId::successor`])
+    /// and the managers adopted it later.
     pub adopted_from: Option<TaskId>,
 }
 
 impl Task {
-    /// It may run; a job's task may run to its end.
+    /// Whether the desired state allows the task to run (to completion, for a job).
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.desired <= TaskState::Complete
@@ -97,14 +94,14 @@ impl Task {
         self.status.state >= TaskState::Assigned
     }
 
-    /// It may run and has not ended.
+    /// Whether the task is allowed to run and has not terminated.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.is_wanted() && !self.status.state.is_terminal()
     }
 
-    /// Whether the service wants another task than this one: an update replaces it. Another
-    /// placement alone does not (swarmkit `orchestrator.IsTaskDirty`).
+    /// Whether an update must replace this task. A placement change alone does not count (swarmkit
+    /// `orchestrator.IsTaskDirty`).
     #[must_use]
     pub fn is_outdated(&self, service: &Service) -> bool {
         if self.spec_version == service.spec_version {
@@ -126,48 +123,46 @@ impl Task {
 /// One address of a task, or of a service on a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Address {
-    /// The network it is on.
     pub network: NetworkId,
     /// The address; a task has it as a /32 on its veth.
     pub address: Ipv4Addr,
 }
 
-/// How far a task is, observed, and how far it may go, desired (swarmkit `api/types.proto`
-/// TaskState). The order is the order of a task's life.
+/// The observed or desired state of a task (swarmkit `api/types.proto` TaskState), in lifecycle
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Made by the orchestrator.
+    /// Created by the orchestrator.
     New,
-    /// Addresses and ports are leased.
+    /// Addresses and ports are allocated.
     Pending,
     /// A node is chosen.
     Assigned,
-    /// The node knows it.
+    /// The node has received it.
     Accepted,
-    /// The image is fetched and the container made.
+    /// The node is pulling the image and creating the container.
     Preparing,
-    /// Made, not started.
+    /// Created, not started.
     Ready,
     /// Started, not yet healthy.
     Starting,
-    /// Running.
     Running,
-    /// Ended by itself with exit code 0.
+    /// Exited on its own with code 0.
     Complete,
-    /// Ended because it was asked to.
+    /// Stopped on request.
     Shutdown,
-    /// Ended with an error at or after its start.
+    /// Failed at or after its start.
     Failed,
     /// Could not be started.
     Rejected,
-    /// Only desired: delete it once it has ended.
+    /// Desired state only: delete the task once it has terminated.
     Remove,
     /// Its node has been gone for too long.
     Orphaned,
 }
 
 impl TaskState {
-    /// The Engine API's word.
+    /// The name in the Engine API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -198,19 +193,18 @@ impl TaskState {
 /// What a worker observed of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
-    /// How far it is.
     pub state: TaskState,
-    /// When it got there.
+    /// When the task entered `state`.
     pub timestamp: Wall,
-    /// Swarm's word for the phase: `created`, `preparing`, `started`, …
+    /// Swarm's message for the phase: `created`, `preparing`, `started`, …
     pub message: String,
     /// What went wrong; empty when nothing did.
     pub err: String,
     /// Process id of the container's first process on its node; 0 when there is none.
     pub pid: u32,
-    /// Exit code, once it has ended.
+    /// Set once the container has exited.
     pub exit_code: Option<i32>,
-    /// Host-mode ports with the port number that the node took.
+    /// Host-mode ports, with the numbers that the node bound.
     pub ports: Vec<Port>,
 }
 
@@ -221,7 +215,7 @@ mod tests {
     use crate::model::service::OnDisconnect;
 
     #[test]
-    fn a_change_of_what_a_worker_goes_by_replaces_the_task() {
+    fn on_disconnect_change_outdates_a_task_but_placement_does_not() {
         let mut task = sample::task();
         let Object::Service(mut service) = sample::objects().remove(3) else { unreachable!() };
         task.ports.clone_from(&service.ports);

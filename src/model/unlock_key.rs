@@ -1,10 +1,10 @@
-//! The key that an operator types to unlock a manager, `SWMKEY-1-<base64 of 32 bytes>` in swarm's form, and
-//! the record of it in the store.
+//! The manager unlock key in swarm's format, `SWMKEY-1-<base64 of 32 bytes>`, and its record in the
+//! store.
 //!
-//! The record is a resource beside the cluster's trust, so that every manager learns of a change with its
-//! log. Not here: what the key seals (`host::vault`).
+//! The record is a resource of the same kind as the cluster trust, so every manager receives
+//! changes through the Raft log. `host::vault` does the encryption.
 //!
-//! **Invariant:** a key is shown by `Display` alone.
+//! **Invariant:** only `Display` reveals a key.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,19 +13,18 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::{self, Kind, WireError};
 
-/// The resource's kind: it is a part of the cluster's trust.
+/// The resource kind, shared with the cluster trust.
 pub const RESOURCE_KIND: &str = super::cluster_trust::RESOURCE_KIND;
 
-/// The resource's name.
 pub const RESOURCE_NAME: &str = "unlock-key";
 
-/// What every key begins with; the 1 is the version of its form.
+/// The 1 is the format version.
 const PREFIX: &str = "SWMKEY-1-";
 
 /// Digits of 32 bytes in base64 without padding.
 const DIGITS: usize = 43;
 
-/// The letters of base64 (RFC 4648 section 4).
+/// The base64 alphabet (RFC 4648 section 4).
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 const VERSION: u16 = 1;
@@ -33,17 +32,17 @@ const VERSION: u16 = 1;
 /// The largest record, in bytes.
 const RECORD_BYTES_MAX: usize = 1 << 10;
 
-/// The key.
+/// The key that unlocks an autolocked manager.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlockKey(pub [u8; 32]);
 
-/// A text is no unlock key. Docker does not say what is wrong with it, and neither does this.
+/// The text is not an unlock key. Like Docker, skep gives no details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid key provided")]
 pub struct BadUnlockKey;
 
 impl fmt::Debug for UnlockKey {
-    /// Without the key: what is logged is read by others.
+    /// Omits the key, to keep it out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("UnlockKey")
     }
@@ -60,7 +59,7 @@ impl fmt::Display for UnlockKey {
 }
 
 impl UnlockKey {
-    /// Six bits, most significant first; what is missing at the end is zero.
+    /// The base64 digit at `place`: six bits, most significant first, zero-padded at the end.
     fn digit(&self, place: usize) -> u8 {
         let (byte, bit) = (place * 6 / 8, place * 6 % 8);
         let at = |n: usize| u16::from(self.0.get(n).copied().unwrap_or(0));
@@ -72,7 +71,7 @@ impl UnlockKey {
 impl FromStr for UnlockKey {
     type Err = BadUnlockKey;
 
-    /// Takes exactly what `Display` gives.
+    /// Accepts only what `Display` produces.
     fn from_str(text: &str) -> Result<Self, BadUnlockKey> {
         let digits = text.strip_prefix(PREFIX).ok_or(BadUnlockKey)?.as_bytes();
         let mut key = Self([0; 32]);
@@ -86,31 +85,28 @@ impl FromStr for UnlockKey {
                 }
             }
         }
-        // Two bits of the last digit name nothing: one key has one text.
+        // The last digit has two unused bits. Reject non-canonical encodings.
         if key.to_string() == text { Ok(key) } else { Err(BadUnlockKey) }
     }
 }
 
-/// Whether managers lock themselves, as the store has it.
+/// The cluster's autolock setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Autolock {
-    /// The key of all managers; none while they need none.
+    /// The key shared by all managers; `None` if autolock is off.
     pub key: Option<UnlockKey>,
 }
 
 impl Autolock {
-    /// For the store.
-    ///
-    /// # Errors
-    /// Never for a record of this shape.
+    /// Encodes the record for the store.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         wire::encode(Kind::AUTOLOCK, VERSION, self, RECORD_BYTES_MAX)
     }
 
-    /// From the store.
+    /// Decodes a record from the store.
     ///
     /// # Errors
-    /// When this release does not know its version, or it has another shape.
+    /// Fails if the version is unknown or the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (frame, _rest) = wire::split(bytes, RECORD_BYTES_MAX)?;
         frame.decode(Kind::AUTOLOCK, VERSION)
@@ -123,11 +119,11 @@ mod tests {
 
     use super::*;
 
-    /// A key as Docker printed one.
+    /// A key printed by Docker.
     const DOCKERS: &str = "SWMKEY-1-nDSDeJjKkoYYdXVXNylmKZJHMJ4bS4SWNORlzLujPU4";
 
     #[test]
-    fn keys_are_frozen() {
+    fn key_format_is_stable() {
         let key: UnlockKey = DOCKERS.parse().unwrap();
         assert_eq!(key.0[..6], [0x9c, 0x34, 0x83, 0x78, 0x98, 0xca]);
         assert_eq!(key.0[30..], [0x3d, 0x4e]);
@@ -138,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_refused() {
+    fn invalid_keys_are_rejected() {
         for text in [
             "",
             "SWMKEY-1-",
@@ -149,7 +145,7 @@ mod tests {
             &format!("{DOCKERS}="),
             &format!("{DOCKERS}\n"),
             &DOCKERS.replace('Y', "_"),
-            // The same bytes, told in another way.
+            // A non-canonical encoding of the same bytes.
             &DOCKERS.replace("PU4", "PU5"),
         ] {
             assert_eq!(text.parse::<UnlockKey>(), Err(BadUnlockKey), "{text}");
@@ -157,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_is_frozen() {
+    fn record_format_is_stable() {
         let records = [Autolock { key: None }, Autolock { key: Some(UnlockKey([0x11; 32])) }];
         let mut text = String::new();
         for record in records {
@@ -178,7 +174,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_breaks_it(text in "(SWMKEY-1-)?[0-9A-Za-z+/=é]{0,50}") {
+        fn parser_accepts_only_canonical_text(text in "(SWMKEY-1-)?[0-9A-Za-z+/=é]{0,50}") {
             if let Ok(key) = text.parse::<UnlockKey>() {
                 prop_assert_eq!(key.to_string(), text);
             }

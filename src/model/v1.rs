@@ -1,8 +1,8 @@
-//! Version 1 of the records that hold objects, as release 0.1 wrote them. Frozen: only read, and
-//! turned at once into what they are now.
+//! Version 1 of the stored object format, as written by release 0.1. These types are frozen: they
+//! are only decoded and then converted to the current types.
 //!
-//! Only shapes that changed with version 2 are here; the others are those of that ([`super::v2`]). A name of an object
-//! that came later cannot be in a record of version 1 and is not looked for.
+//! Only types that changed in version 2 are defined here; see [`super::v2`] for the rest. Object
+//! kinds added later cannot occur in version 1 records, so the code does not check for their ids.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use super::v2::{EndpointSpec, Network, Port, TaskStatus, all};
 use crate::base::id::{ClusterId, NodeId, RequestId, ServiceId, TaskId};
 use crate::base::time::{Span, Wall};
 
-/// The shapes of today.
+/// The current types.
 mod now {
     pub(super) use crate::model::cluster::Cluster;
     pub(super) use crate::model::entry::{Change, Entry};

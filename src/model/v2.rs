@@ -1,7 +1,7 @@
-//! Version 2 of the records that hold objects: before networks had more than a subnet and ports a
-//! source. Frozen: only read, and turned at once into what they are now.
+//! Version 2 of the stored object format, before networks had more than a subnet and ports had a
+//! source. These types are frozen: they are only decoded and then converted to the current types.
 //!
-//! Only shapes that have changed since are here; the others are those of today.
+//! Only types that have changed since are defined here.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ use super::task::{Address, TaskState};
 use crate::base::id::{NetworkId, NodeId, RequestId, ServiceId, TaskId};
 use crate::base::time::Wall;
 
-/// The shapes of today.
+/// The current types.
 mod now {
     pub(super) use crate::model::entry::{Change, Entry};
     pub(super) use crate::model::network::Network;
@@ -34,7 +34,7 @@ mod now {
     pub(super) use crate::model::task::{Task, TaskStatus};
 }
 
-/// All of a list as it is now.
+/// Converts each element to its current type.
 pub(crate) fn all<Old, T: From<Old>>(old: Vec<Old>) -> Vec<T> {
     old.into_iter().map(Into::into).collect()
 }

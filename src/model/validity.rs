@@ -1,75 +1,74 @@
-//! How long a certificate is good for, on boards that may have no clock. Pure: all times come in.
+//! Certificate validity and renewal on boards that may have no real-time clock. The caller supplies
+//! all times.
 //!
-//! Three rules. (1) What is issued begins at [`Times::base`], which no clock in 1970 can pull down
-//! and which never by itself makes anything expire. (2) Only a system clock that is not before the
-//! build judges, and it judges only the end: a certificate from a clock that was ahead is good.
-//! (3) What has expired may be renewed, so judging wrongly costs a renewal and nothing else.
+//! * Certificates start at [`Times::base`], which a clock stuck in 1970 cannot lower and which
+//!   never causes an expiry by itself.
+//! * The system clock is trusted only if it is not before the build time, and only the end date is
+//!   checked, so a certificate from an issuer with a fast clock is valid.
+//! * An expired certificate can be renewed, so a wrong verdict costs only a renewal.
 
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Wall};
 
 const DAY: Span = Span::from_secs(86_400);
 
-/// Life of a node's certificate unless the user sets another (swarmkit `ca/certificates.go`).
+/// Default lifetime of a node certificate (swarmkit `ca/certificates.go`).
 pub const CERTIFICATE_LIFE: Span = Span::from_secs(90 * 86_400);
 
-/// The shortest life that a user may set (swarmkit `ca/certificates.go`, `MinNodeCertExpiration`).
+/// Minimum configurable lifetime (swarmkit `ca/certificates.go`, `MinNodeCertExpiration`).
 pub const CERTIFICATE_LIFE_MIN: Span = Span::from_secs(3_600);
 
-/// 9999-12-31T00:00:00Z, the end of what has no end (RFC 5280 section 4.1.2.5).
+/// 9999-12-31T00:00:00Z, which means no expiry (RFC 5280 section 4.1.2.5).
 pub const NO_END: Wall = Wall(253_402_214_400_000_000);
 
-/// A clock that goes on like this against the monotonic one was set by somebody.
+/// A larger jump relative to the monotonic clock means that the wall clock was set.
 const STEP: Span = DAY;
 
-/// What a node knows of the time.
+/// The time sources available to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times {
-    /// The system's clock.
     pub system: Wall,
     /// When this program was built.
     pub build: Wall,
-    /// Where the life of the cluster's root begins.
+    /// The start of the root certificate's validity.
     pub root_not_before: Wall,
-    /// The newest time in the log.
+    /// The newest timestamp in the Raft log.
     pub newest_in_log: Wall,
 }
 
 impl Times {
-    /// The time that certificates are issued from: not before anything that has surely happened.
+    /// The start time for new certificates: the latest of all time sources.
     #[must_use]
     pub fn base(&self) -> Wall {
         self.system.max(self.build).max(self.root_not_before).max(self.newest_in_log)
     }
 
-    /// Whether the system's clock says something: it is not before the build.
+    /// Whether the system clock is plausible, that is, not before the build time.
     #[must_use]
     pub fn judges(&self) -> bool {
         self.system >= self.build
     }
 }
 
-/// A certificate's life.
+/// A certificate's validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// Its first moment.
     pub not_before: Wall,
-    /// Its last.
     pub not_after: Wall,
 }
 
-/// How a certificate stands in time.
+/// The result of a certificate's expiry check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The clock here says nothing: chain, role and removal list decide alone.
+    /// The local clock is implausible. Only the chain, role and removal list are checked.
     Unjudged,
-    /// Good.
+    /// Not expired.
     Current,
-    /// Past its end: good for one call, to renew it.
+    /// Accepted only for a renewal request.
     Expired,
 }
 
-/// How a certificate that ends at `not_after` stands.
+/// Checks the expiry of a certificate that ends at `not_after`.
 #[must_use]
 pub fn standing(not_after: Wall, times: &Times) -> Standing {
     if !times.judges() {
@@ -81,33 +80,32 @@ pub fn standing(not_after: Wall, times: &Times) -> Standing {
     }
 }
 
-/// What a node knows of the certificate that it holds, for [`renewal_due`].
+/// The node's current certificate, as input for [`renewal_due`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// The certificate's life.
     pub validity: Validity,
-    /// What the system's clock said when it came.
+    /// The system time when the node received it.
     pub received: Wall,
     /// How long this process has run since then, by the monotonic clock.
     pub elapsed: Span,
 }
 
 impl Validity {
-    /// A life that begins at `base`; cut at [`NO_END`].
+    /// A period that starts at `base`, capped at [`NO_END`].
     #[must_use]
     pub fn from_base(base: Wall, life: Span) -> Self {
         let not_after = Wall(base.0.saturating_add(life.0)).min(NO_END);
         Self { not_before: base.min(not_after), not_after }
     }
 
-    /// How long it is.
+    /// The length of the period.
     #[must_use]
     pub const fn life(self) -> Span {
         Span(self.not_after.0.saturating_sub(self.not_before.0))
     }
 
-    /// How much of the life passes before it is renewed: 50 to 80 %, drawn from `seed`, so that
-    /// nodes that joined together do not renew together.
+    /// The age at which to renew: 50 to 80 % of the lifetime, derived from `seed` so that nodes
+    /// that joined together do not renew together.
     #[must_use]
     pub fn renewed_after(self, seed: u64) -> Span {
         let permille = 500 + u128::from(Rng::new(seed).below(301));
@@ -115,9 +113,9 @@ impl Validity {
     }
 }
 
-/// Whether a node should renew the certificate it holds. The share of its life that
-/// [`Validity::renewed_after`] names has passed by any of three measures; the clock may have been
-/// wrong when it came, or since, so no measure is enough alone.
+/// Whether [`Validity::renewed_after`] has elapsed by the certificate's dates, the wall time since
+/// receipt, or the monotonic time since receipt. The clock may have been wrong at any point, so no
+/// single measure suffices.
 #[must_use]
 pub fn renewal_due(held: &Held, seed: u64, times: &Times) -> bool {
     let after = held.validity.renewed_after(seed);
@@ -129,8 +127,8 @@ pub fn renewal_due(held: &Held, seed: u64, times: &Times) -> bool {
     by_dates || by_clock || held.elapsed >= after
 }
 
-/// Whether the wall clock was set by more than a day between two readings. A leader that sees this
-/// issues all certificates anew.
+/// Whether the wall clock jumped by more than a day between two readings. The leader then reissues
+/// all certificates.
 #[must_use]
 pub const fn clock_stepped(earlier: Now, later: Now) -> bool {
     let expected = earlier.wall.0.saturating_add(later.mono.since(earlier.mono).0);
@@ -150,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_issued_from_1970() {
+    fn base_is_the_latest_time_source() {
         let log = Times { newest_in_log: Wall(57 * YEAR), ..times(0) };
         let root = Times { root_not_before: Wall(58 * YEAR), ..log };
         let system = Times { system: Wall(59 * YEAR), ..root };
@@ -161,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_before_the_build_does_not_judge_and_a_log_ahead_does_not_expire() {
+    fn only_a_plausible_system_clock_expires_certificates() {
         let end = Wall(57 * YEAR);
         for (times, expected) in [
             (times(0), Standing::Unjudged),
@@ -178,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_ends_at_the_end_of_dates() {
+    fn validity_is_capped_at_no_end() {
         let validity = Validity::from_base(NO_END, CERTIFICATE_LIFE);
         assert_eq!(validity, Validity { not_before: NO_END, not_after: NO_END });
         assert_eq!(NO_END.to_string(), "9999-12-31T00:00:00Z");
@@ -186,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_is_between_a_half_and_four_fifths_and_not_at_once_for_all() {
+    fn renewal_is_spread_between_50_and_80_percent() {
         let validity = Validity::from_base(BUILD, Span(1_000_000));
         let points: std::collections::BTreeSet<u64> =
             (0..1_000).map(|seed| validity.renewed_after(seed).0).collect();
@@ -212,13 +210,13 @@ mod tests {
         let held = Held { validity: ahead, ..fresh };
         assert!(!renewal_due(&held, 1, &at(before)));
         assert!(renewal_due(&held, 1, &at(after)));
-        // Received in 1970, and the clock was set since: the dates count, the reception does not.
+        // Received in 1970, before the clock was set: the time of receipt is ignored.
         let early = Held { received: Wall(0), ..fresh };
         assert!(!renewal_due(&early, 1, &at(before)));
     }
 
     #[test]
-    fn a_step_of_more_than_a_day_is_seen_both_ways() {
+    fn clock_steps_over_a_day_are_detected_in_both_directions() {
         let at = |mono, wall| Now { mono: Time(mono), wall: Wall(wall) };
         let start = at(0, 100 * DAY.0);
         for (later, stepped) in [

@@ -1,10 +1,12 @@
-//! The one envelope of everything that is stored or sent: kind, version, length, postcard.
+//! The frame format for everything that is stored or sent: kind, version, length and a postcard
+//! payload.
 //!
 //! The low byte of the version identifies the kind's layout. The high byte is the payload's feature
 //! level minus one ([`schema`]). An unknown kind, layout or level is an error, never skipped.
-//! Not here: checksums, seals and files (`host::disk`).
-//! Invariant: [`split`] never reads past the length it was given, and [`Frame::decode`] accepts
-//! only a payload that it uses up to the last byte.
+//! Checksums, encryption and file I/O are in `host::disk`.
+//!
+//! Invariant: [`split`] never reads past the given length, and [`Frame::decode`] rejects trailing
+//! bytes.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -16,15 +18,15 @@ use crate::base::id::NodeId;
 /// Bytes before the payload: kind (2), version (2), length (4), little endian.
 pub const HEADER_BYTES: usize = 8;
 
-/// Largest snapshot on a disk: the members and the store, in their frames. A store beyond it could
-/// neither be compacted nor reach a follower, so users add nothing from half of it on. All other
-/// limits of snapshots follow from this one.
+/// Maximum size of a snapshot on disk (framed membership and store). A larger store could be
+/// neither compacted nor sent to a follower, so users cannot add data beyond half of it. All other
+/// snapshot limits derive from this one.
 pub const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 
 /// The largest payload of one record of the log. Above the largest proposal (1.5 MiB).
 pub const RECORD_BYTES_MAX: usize = 2 << 20;
 
-/// What a payload is. A number is given once and never again.
+/// The type of a payload. Numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kind(pub u16);
 
@@ -41,13 +43,13 @@ impl Kind {
     /// [`LogRecord::CutHealed`].
     pub const CUT_HEALED: Self = Self(5);
     // 64–127: state files.
-    /// The key of the log.
+    /// The encryption key of the Raft log.
     pub const LOG_KEY: Self = Self(64);
-    /// Who this node is.
+    /// This node's identity.
     pub const NODE: Self = Self(65);
-    /// What the worker remembers of one task.
+    /// The worker's persisted state for one task.
     pub const TASK: Self = Self(66);
-    /// How a container ended.
+    /// A container's exit status.
     pub const EXIT: Self = Self(67);
     /// One image of the store.
     pub const IMAGE: Self = Self(68);
@@ -59,17 +61,17 @@ impl Kind {
     pub const TASK_VOLUMES: Self = Self(74);
     /// The worker's fence and address book.
     pub const WORKER: Self = Self(70);
-    /// Where managers were reached last.
+    /// The last known manager addresses.
     pub const MANAGERS: Self = Self(72);
     /// A node's key, certificate and roots.
     pub const CREDENTIALS: Self = Self(71);
-    /// What opens the keys of a manager that locks itself.
+    /// Key material that unlocks an autolocked manager.
     pub const VAULT: Self = Self(73);
-    /// How often gossip has started on this node.
+    /// The gossip generation: the number of starts on this node.
     pub const GENERATION: Self = Self(76);
-    /// The keys of gossip that a node was told last.
+    /// The last received gossip keys.
     pub const GOSSIP_KEYS: Self = Self(77);
-    /// Which image each name means.
+    /// The mapping from names to images.
     pub const IMAGE_NAMES: Self = Self(80);
     /// An unpacked layer.
     pub const IMAGE_LAYER: Self = Self(81);
@@ -83,84 +85,84 @@ impl Kind {
     pub const STORE_ENTRY: Self = Self(192);
     /// A snapshot of the store.
     pub const STORE_SNAPSHOT: Self = Self(193);
-    /// What a manager tells another.
+    /// A Raft message.
     pub const RAFT_MESSAGE: Self = Self(194);
-    /// An entry without content.
+    /// A no-op entry.
     pub const RAFT_NOTHING: Self = Self(195);
-    /// An entry that names the managers.
+    /// A membership entry.
     pub const RAFT_MEMBERS: Self = Self(196);
-    /// A snapshot of the store with the managers as of it.
+    /// A store snapshot with its membership.
     pub const RAFT_SNAPSHOT: Self = Self(197);
-    /// What one manager asks the leader for somebody else.
+    /// A command that a manager forwards to the leader.
     pub const COMMAND: Self = Self(198);
-    /// The leader's answer.
+    /// The leader's response.
     pub const ANSWER: Self = Self(199);
-    /// What a worker is to run.
+    /// A worker's assignments.
     pub const ASSIGNMENTS: Self = Self(200);
-    /// What a worker saw.
+    /// A worker's status report.
     pub const REPORT: Self = Self(201);
-    /// What a node says of itself.
+    /// A node's description.
     pub const DESCRIPTION: Self = Self(202);
-    /// What a node is told of the cluster's services.
+    /// Service mesh data for a node.
     pub const MESH: Self = Self(206);
     /// Root, secrets and keys of the cluster.
     pub const CLUSTER_TRUST: Self = Self(203);
-    /// The key of managers that lock themselves.
+    /// The autolock key.
     pub const AUTOLOCK: Self = Self(204);
-    /// How often workers are to report.
+    /// The workers' reporting interval.
     pub const DISPATCHER: Self = Self(205);
     /// The nodes that hold a volume.
     pub const VOLUME_RECORD: Self = Self(207);
     /// The credentials for one image repository.
     pub const REGISTRY_AUTH: Self = Self(208);
     // 256–: frames between nodes (`model::peer`).
-    /// Begins a connection.
+    /// Starts the handshake.
     pub const PEER_HELLO: Self = Self(256);
-    /// The call may begin.
+    /// Accepts the request.
     pub const PEER_WELCOME: Self = Self(257);
-    /// The call is over.
+    /// Rejects or terminates the request.
     pub const PEER_REFUSED: Self = Self(258);
-    /// A machine asks to become a node.
+    /// A join request.
     pub const PEER_JOIN: Self = Self(259);
-    /// It is one.
+    /// The response to a successful join.
     pub const PEER_JOINED: Self = Self(260);
-    /// A request for the next certificate.
+    /// A certificate renewal request.
     pub const PEER_RENEW: Self = Self(261);
-    /// The certificate.
+    /// The renewed certificate.
     pub const PEER_RENEWED: Self = Self(262);
-    /// What consensus says.
+    /// A Raft message.
     pub const PEER_RAFT: Self = Self(263);
     /// Assignments.
     pub const PEER_ASSIGN: Self = Self(264);
     /// A worker's report.
     pub const PEER_REPORT: Self = Self(265);
-    /// What else a node is told in its session.
+    /// Other session updates for a node.
     pub const PEER_TOLD: Self = Self(266);
-    /// Says that somebody is there.
+    /// A keepalive.
     pub const PEER_PING: Self = Self(267);
-    /// Says that the ping has come.
+    /// The response to a keepalive.
     pub const PEER_PONG: Self = Self(268);
     /// A command for the leader.
     pub const PEER_FORWARD: Self = Self(269);
-    /// The leader's answer.
+    /// The leader's response.
     pub const PEER_FORWARDED: Self = Self(270);
-    /// A node says what it is, at the start of its session.
+    /// A node's description, sent at the start of its session.
     pub const PEER_PRESENT: Self = Self(271);
-    /// The beginning of assignments or of a report that one frame cannot hold.
+    /// A leading chunk of assignments or of a report that exceeds one frame.
     pub const PEER_PART: Self = Self(272);
-    /// A node's daemon ends in order.
+    /// A node's daemon is exiting gracefully.
     pub const PEER_ENDING: Self = Self(273);
-    /// A node's machine goes down.
+    /// A node's host is shutting down.
     pub const PEER_GOING_DOWN: Self = Self(280);
-    /// A manager asks for logs.
+    /// A manager's log request.
     pub const PEER_ASK_LOGS: Self = Self(281);
-    /// Lines of them.
+    /// Log lines.
     pub const PEER_LOGS: Self = Self(282);
-    /// There are no more.
+    /// The end of the log stream.
     pub const PEER_LOGS_OVER: Self = Self(283);
-    /// A manager asks for a process in a task's container.
+    /// A manager's request to exec a process in a task's container.
     pub const PEER_ASK_EXEC: Self = Self(290);
-    /// What is said while it runs.
+    /// A message of a running exec session.
     pub const PEER_EXEC: Self = Self(291);
     /// Volume names: a worker's own, or those of them that services refer to.
     pub const PEER_VOLUME_NAMES: Self = Self(295);
@@ -168,14 +170,13 @@ impl Kind {
     pub const PEER_CHECK_IMAGES: Self = Self(297);
     /// The response to that request.
     pub const PEER_IMAGES_STALE: Self = Self(298);
-    /// What a node is told of the cluster's services.
+    /// Service mesh data for a node.
     pub const PEER_MESH: Self = Self(300);
 }
 
-/// One frame as it was found.
+/// A frame with its payload not yet decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// What it says it is.
     pub kind: Kind,
     /// Layout and feature level.
     pub version: u16,
@@ -183,35 +184,27 @@ pub struct Frame<'a> {
     pub payload: &'a [u8],
 }
 
-/// What is wrong with a frame.
+/// A frame encoding or decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Fewer bytes than the header or its length ask for.
+    /// The input is shorter than the header or the declared length.
     #[error("cut short: {need} bytes are needed, {have} are there")]
     Short {
-        /// Bytes that should be there.
         need: usize,
-        /// Bytes that are.
         have: usize,
     },
-    /// A length above the limit, on the way in or out.
+    /// The payload exceeds the limit, when encoding or decoding.
     #[error("kind {} version {version} has {length} bytes, the limit is {limit}", kind.0)]
     TooLong {
-        /// What was being read or written.
         kind: Kind,
-        /// Its version.
         version: u16,
-        /// Its length.
         length: usize,
-        /// What is allowed.
         limit: usize,
     },
-    /// Another kind or version than the reader knows.
+    /// The reader does not know this kind or version.
     #[error("kind {} version {version} is not known here", kind.0)]
     Unknown {
-        /// What was found.
         kind: Kind,
-        /// Its version.
         version: u16,
     },
     /// The value uses a feature that its reader does not support.
@@ -225,12 +218,10 @@ pub enum WireError {
         /// The reader's level.
         supported: u32,
     },
-    /// The payload does not have the shape that its kind and version name.
+    /// The payload does not match the layout of its kind and version.
     #[error("kind {} version {version} does not have its shape", kind.0)]
     Shape {
-        /// What was being read or written.
         kind: Kind,
-        /// Its version.
         version: u16,
     },
 }
@@ -282,7 +273,7 @@ fn append(
     encode_raw_into(kind, u16::from(high) << 8 | version, &payload.bytes, limit, out)
 }
 
-/// Appends one frame whose payload is bytes as they are; leaves `out` as it was on an error.
+/// Appends one frame with a raw payload; leaves `out` unchanged on an error.
 pub fn encode_raw_into(
     kind: Kind,
     version: u16,
@@ -303,7 +294,7 @@ pub fn encode_raw_into(
     Ok(())
 }
 
-/// One frame of its own.
+/// Encodes one frame into a new buffer.
 pub fn encode<T: Serialize + ?Sized>(
     kind: Kind,
     version: u16,
@@ -315,7 +306,7 @@ pub fn encode<T: Serialize + ?Sized>(
     Ok(out)
 }
 
-/// Takes the first frame off `bytes`: the frame and what follows it.
+/// Splits `bytes` into the first frame and the remainder.
 pub fn split(bytes: &[u8], limit: usize) -> Result<(Frame<'_>, &[u8]), WireError> {
     let short = |need| WireError::Short { need, have: bytes.len() };
     let (head, rest) =
@@ -339,7 +330,7 @@ impl<'a> Frame<'a> {
         BASE_LEVEL + u32::from(self.version >> 8)
     }
 
-    /// The payload as it is, if the frame is of this kind and version.
+    /// The raw payload, if the frame has this kind and version.
     pub fn raw(&self, kind: Kind, version: u16) -> Result<&'a [u8], WireError> {
         if (self.kind, self.version) != (kind, version) {
             return Err(WireError::Unknown { kind: self.kind, version: self.version });
@@ -355,49 +346,49 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// One entry of the replicated log. What `data` holds is the store's business.
+/// A Raft log entry. The store interprets `data`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The term in which a leader took it.
+    /// The term in which the leader appended it.
     pub term: u64,
-    /// Its place in the log; the first is 1.
+    /// The log index, starting at 1.
     pub index: u64,
     /// The command.
     pub data: Vec<u8>,
 }
 
-/// What a member must not forget besides its log.
+/// The Raft state that a member must persist besides its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The newest term it has seen.
     pub term: u64,
-    /// Whom it voted for in that term.
+    /// Its vote in that term.
     pub vote: Option<NodeId>,
-    /// What it knows to be committed; may lag behind.
+    /// The commit index; may lag behind.
     pub commit: u64,
 }
 
-/// One record of the log's file.
+/// One record of the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogRecord {
-    /// An entry; one at an index that is already there replaces it and all that follow it.
+    /// An entry. If its index already exists, it replaces that entry and all later ones.
     Entry(Entry),
-    /// The newest one counts.
+    /// The latest one wins.
     HardState(HardState),
-    /// The log goes on after this index: a snapshot from the leader took the place of what was
-    /// there. Without effect where the log holds this very entry.
+    /// A snapshot from the leader replaced the log, which continues after this index. Has no effect
+    /// if the log contains this exact entry.
     SnapshotMark {
         /// The last index that the snapshot covers.
         index: u64,
         /// The term of that entry.
         term: u64,
     },
-    /// The file's tail was cut after this index when it was opened.
+    /// The file was truncated after this index when it was opened.
     Cut {
         /// The last index that was kept.
         index: u64,
     },
-    /// What the last cut may have lost is there again.
+    /// The entries that the last truncation may have lost have been restored.
     CutHealed,
 }
 
@@ -432,7 +423,7 @@ impl LogRecord {
         }
     }
 
-    /// The record of a frame.
+    /// Decodes a record from a frame.
     pub fn decode(frame: &Frame<'_>) -> Result<Self, WireError> {
         let v = Self::VERSION;
         match frame.kind {
@@ -470,7 +461,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back_one_after_the_other(
+        fn concatenated_records_round_trip(
             records in proptest::collection::vec(record(), 0..8)
         ) {
             let mut bytes = Vec::new();
@@ -487,7 +478,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_refused_or_say_the_same_again(
+        fn arbitrary_bytes_are_rejected_or_round_trip(
             bytes in proptest::collection::vec(any::<u8>(), 0..64)
         ) {
             if let Ok((frame, _)) = split(&bytes, 32) {
@@ -504,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_cut_anywhere_is_short() {
+    fn truncated_frame_is_reported_as_short() {
         let whole = encode(Kind::NODE, 1, "name", 100).unwrap();
         for cut in 0..whole.len() {
             assert!(matches!(split(&whole[..cut], 100), Err(WireError::Short { .. })), "{cut}");

@@ -1,19 +1,19 @@
-//! Which task gets the next connection: the one with the fewest; among equals one of this node, and
-//! among those they take turns. Those that did not answer lately come last.
+//! Least-connections load balancing. Ties prefer local tasks, then go round robin. Tasks that
+//! failed recently come last.
 //!
-//! Pure; the time comes in. A task that left the table stays here, unseen, until its last
-//! connection has ended.
+//! The caller supplies the time. A task removed from the routing table gets no new connections, but
+//! is tracked until its last one closes.
 
 use std::net::SocketAddr;
 
 use crate::base::id::{NodeId, TaskId};
 use crate::model::route::Backend;
 
-/// How long a task that failed to answer waits for its next chance; doubles up to the maximum.
+/// Backoff after a failed dial; doubles up to the maximum.
 const REST_US_MIN: u64 = 250_000;
 const REST_US_MAX: u64 = 4_000_000;
 
-/// Names one task of one listener until its last connection has ended.
+/// A backend's id within one listener, valid until its last connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place(pub(super) u32);
 
@@ -23,7 +23,7 @@ pub(super) struct Picked {
     pub(super) place: Place,
     pub(super) task: TaskId,
     pub(super) addr: SocketAddr,
-    /// Where it runs; `None` is here.
+    /// `None` means this node.
     pub(super) node: Option<NodeId>,
     /// No other task is left to try.
     pub(super) last: bool,
@@ -33,7 +33,7 @@ pub(super) struct Picked {
 #[derive(Debug, Default)]
 pub(super) struct Balance {
     seats: Vec<Seat>,
-    /// Where the last choice was, so that equals take turns.
+    /// Index of the last pick, for round robin.
     cursor: usize,
     next_place: u32,
 }
@@ -43,15 +43,15 @@ struct Seat {
     place: Place,
     backend: Backend,
     active: u32,
-    /// Whether it is in the table.
+    /// Whether the backend is in the routing table.
     listed: bool,
     failures: u32,
-    /// Not asked before this, unless nobody else is left.
+    /// The end of the backoff. Until then the backend is only a last resort.
     rests_until: u64,
 }
 
 impl Balance {
-    /// Takes over the table's tasks; those that stay keep their counts.
+    /// Replaces the backend list. Remaining backends keep their connection counts.
     pub(super) fn update(&mut self, backends: &[Backend]) {
         for seat in &mut self.seats {
             seat.listed = backends.contains(&seat.backend);
@@ -95,14 +95,16 @@ impl Balance {
         let seat = &mut self.seats[at];
         seat.active += 1;
         if seat.failures > 0 {
-            // One connection finds out whether it is back; the others wait for what it finds.
+            // This connection probes for recovery; others avoid the backend until the result is
+            // known.
             seat.rests_until = now + REST_US_MAX;
         }
         let Backend { task, addr, node } = seat.backend;
         Some(Picked { place: seat.place, task, addr, node, last: open == 1 })
     }
 
-    /// A task of this node that another one has chosen, if it takes new connections; one is counted.
+    /// Counts a connection to a local task that another node chose, if the task accepts new
+    /// connections.
     pub(super) fn take(&mut self, task: TaskId) -> Option<Picked> {
         let is_it = |seat: &&mut Seat| {
             seat.listed && seat.backend.task == task && seat.backend.node.is_none()
@@ -113,21 +115,21 @@ impl Balance {
         Some(Picked { place: seat.place, task, addr, node, last: true })
     }
 
-    /// One more connection to a task that was chosen.
+    /// Counts an additional connection to a chosen backend.
     pub(super) fn share(&mut self, place: Place) {
         if let Some(seat) = self.seat(place) {
             seat.active += 1;
         }
     }
 
-    /// It answered.
+    /// Records a successful dial, which clears the backoff.
     pub(super) fn answered(&mut self, place: Place) {
         if let Some(seat) = self.seat(place) {
             (seat.failures, seat.rests_until) = (0, 0);
         }
     }
 
-    /// It did not answer; the connection that was counted is not.
+    /// Records a failed dial: starts the backoff and releases the counted connection.
     pub(super) fn failed(&mut self, place: Place, now: u64) {
         if let Some(seat) = self.seat(place) {
             let rest = (REST_US_MIN << seat.failures.min(8)).min(REST_US_MAX);
@@ -137,7 +139,7 @@ impl Balance {
         self.ended(place);
     }
 
-    /// A connection has ended.
+    /// Releases a counted connection.
     pub(super) fn ended(&mut self, place: Place) {
         let Some(at) = self.seats.iter().position(|seat| seat.place == place) else { return };
         let seat = &mut self.seats[at];
@@ -147,7 +149,7 @@ impl Balance {
         }
     }
 
-    /// Whether new connections may go there.
+    /// Whether the backend accepts new connections.
     pub(super) fn is_listed(&self, place: Place) -> bool {
         self.seats.iter().any(|seat| seat.place == place && seat.listed)
     }
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn equals_take_turns_and_the_fewest_connections_come_first() {
+    fn picks_least_connections_then_round_robin() {
         let mut b = balance(&[1, 2, 3]);
         let mut seen = ports(&mut b, 6);
         seen.sort_unstable();
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_left_the_table_gets_nothing_new_and_keeps_its_count() {
+    fn removed_backend_is_tracked_but_not_picked() {
         let mut b = balance(&[1, 2]);
         let Picked { place: first, addr, last, .. } = b.pick(&[], 0).unwrap();
         assert!(!last);
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_comes_last_until_one_connection_finds_it_back() {
+    fn failed_backend_comes_last_until_a_probe_succeeds() {
         let mut b = balance(&[1, 2]);
         let bad = b.pick(&[], 0).unwrap().place;
         b.failed(bad, 0);

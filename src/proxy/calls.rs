@@ -1,10 +1,10 @@
-//! A task that dials a service hears nothing until another task has taken the call: so what waits for a
-//! port is not fooled by a proxy that takes every call.
+//! Delays the TCP handshake of a task that dials a service until a backend has accepted. Otherwise
+//! a client that waits for a port to open would always see it as open.
 //!
-//! The packet rules hold back the first packet of a connection and copy it to here. A task is dialled;
-//! when it answers, the packet is sent on into the host and the client is accepted, else the client is
-//! reset. A client that repeats itself meanwhile changes nothing. When this proxy is not there, or does
-//! not keep up, the client repeats itself after a second, as for any lost packet.
+//! Netfilter rules hold back the SYN and copy it to the proxy, which dials a backend. On success
+//! the proxy reinjects the SYN and accepts the client; otherwise it resets the client.
+//! Retransmitted SYNs change nothing meanwhile. If the proxy is down or overloaded, the client
+//! retransmits after a second, as for any lost packet.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -14,41 +14,41 @@ use crate::proxy::engine::Engine;
 use crate::proxy::packet;
 use crate::proxy::slab::Key;
 
-/// Connections of one address that are held back; of all together there are at most this part of the
-/// flows. Those beyond are not heard, and repeat themselves: so a task that dials and goes away, over
-/// and over, leaves room for others.
+/// Maximum held SYNs per source address. The total is limited to 1/`HELD_PART` of the flow limit.
+/// Excess SYNs are dropped and retransmitted, so a task that keeps abandoning connections cannot
+/// starve others.
 const HELD_OF_ONE_MAX: usize = 1_024;
 const HELD_PART: usize = 8;
 
-/// One task has at most this part of the flows, held back or not. Its calls beyond are not heard.
+/// One task may use 1/`FLOWS_PART` of the flow limit, held or not. Further SYNs are dropped.
 pub(super) const FLOWS_PART: usize = 4;
 
-/// The client, and what it dialled.
+/// The client address and the address that it dialled.
 pub(super) type Ends = (SocketAddrV4, SocketAddrV4);
 
-/// Connections that are held back.
+/// Connections whose SYN is held back.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     by_ends: BTreeMap<Ends, Call>,
-    /// How many flows began at each address of this node's tasks, and are not over.
+    /// Open flows per local task address.
     flows: BTreeMap<Ipv4Addr, usize>,
 }
 
 #[derive(Debug)]
 struct Call {
-    /// The packet that began it.
+    /// The SYN packet.
     first: Vec<u8>,
-    /// The flow of which only the client is missing.
+    /// The flow, once its backend is connected and it waits for the client.
     answered: Option<Key>,
 }
 
 impl Calls {
-    /// A task with this address dialled.
+    /// Counts a new flow from `caller`.
     pub(super) fn begun(&mut self, caller: Ipv4Addr) {
         *self.flows.entry(caller).or_default() += 1;
     }
 
-    /// A flow that had [`Self::begun`] is over.
+    /// Releases a flow counted by [`Self::begun`].
     pub(super) fn ended(&mut self, caller: Ipv4Addr) {
         if let Some(count) = self.flows.get_mut(&caller) {
             *count -= 1;
@@ -58,7 +58,7 @@ impl Calls {
         }
     }
 
-    /// Whether one more of this address can be held back where there may be so many `flows`.
+    /// Whether another SYN from `from` can be held, given the flow limit `flows`.
     fn has_room(&self, from: Ipv4Addr, flows: usize) -> bool {
         let first = (SocketAddrV4::new(from, 0), SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
         let last =
@@ -69,17 +69,17 @@ impl Calls {
 }
 
 impl Engine {
-    /// Whether the task with this address has all the flows that one may have.
+    /// Whether the task with this address has reached its flow limit.
     pub(super) fn has_enough(&self, caller: Ipv4Addr) -> bool {
         let own = self.calls.flows.iter().filter(|(from, _)| self.locals.are_one(**from, caller));
         own.map(|(_, count)| count).sum::<usize>() >= self.limits.flows.div_ceil(FLOWS_PART)
     }
 
-    /// The first packet of a connection.
+    /// Handles a held SYN.
     pub(super) fn call_in(&mut self, packet: &[u8]) {
         let Some(call) = packet::call(packet) else { return };
         if call.to == self.redirect.resolver() {
-            // It takes every call.
+            // The resolver accepts every connection.
             return self.redirect.let_in(packet);
         }
         let ends = (call.from, call.to);
@@ -90,7 +90,7 @@ impl Engine {
             return;
         }
         if self.locals.networks(*call.from.ip()).is_empty() {
-            // It has just begun, and repeats itself.
+            // The task has just started and is not known yet. It will retransmit.
             return;
         }
         let Some(target) = self.reachable(*call.from.ip(), call.to) else {
@@ -103,18 +103,19 @@ impl Engine {
         {
             return;
         }
-        // Stands in for the client until that is accepted.
+        // A placeholder socket until the client is accepted.
         let Some(nobody) = self.redirect.placeholder() else { return };
         self.calls.by_ends.insert(ends, Call { first: packet.to_vec(), answered: None });
         self.begin(target, nobody, Some(caller), Some(ends));
     }
 
-    /// A task took the call: lets the client in, if it is still held back. True when the flow must
-    /// wait for it, or is over because it has none.
+    /// Releases the held SYN after a backend has accepted. Returns true if the flow must wait for
+    /// its client, or was closed because it has none.
     pub(super) fn awaits_client(&mut self, key: Key) -> bool {
         let Some(ends) = self.flows.get(key).and_then(|flow| flow.held) else { return false };
         let Some(call) = self.calls.by_ends.get_mut(&ends) else {
-            // The proxy before this one had let the client in: it was accepted here, for another flow.
+            // The previous proxy released the SYN, and this one accepted the client for another
+            // flow.
             self.cut(key);
             return true;
         };
@@ -128,14 +129,15 @@ impl Engine {
         true
     }
 
-    /// Whether a task took the call, and its client did not come or the task left again.
+    /// Whether a backend accepted the flow's held connection, but the client has not been attached.
     pub(super) fn is_answered(&self, key: Key) -> bool {
         let ends = self.flows.get(key).and_then(|flow| flow.held);
         let call = ends.and_then(|ends| self.calls.by_ends.get(&ends));
         call.is_some_and(|call| call.answered.is_some())
     }
 
-    /// Gives a client that was accepted to the task that waits for it; gives it back when none does.
+    /// Attaches an accepted client to the flow that waits for it. Returns the socket if there is
+    /// none.
     pub(super) fn join(&mut self, ends: Ends, client: OwnedFd) -> Option<OwnedFd> {
         let Some(key) = self.calls.by_ends.remove(&ends).and_then(|call| call.answered) else {
             return Some(client);
@@ -146,7 +148,8 @@ impl Engine {
         None
     }
 
-    /// A flow ended whose client was held back: nobody took the call.
+    /// Cleans up a flow that closed while its SYN was held. Resets the client if no backend
+    /// accepted.
     pub(super) fn call_over(&mut self, ends: Ends) {
         if let Some(call) = self.calls.by_ends.remove(&ends)
             && call.answered.is_none()
@@ -165,7 +168,7 @@ mod tests {
     use crate::proxy::target::Target;
 
     #[test]
-    fn a_task_that_answers_when_the_client_has_another_is_left() {
+    fn flow_is_closed_if_its_client_joined_another_flow() {
         let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
         let (nobody, _client) = socket::pair().unwrap();
         let (server, _task) = socket::pair().unwrap();
@@ -178,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_dials_and_dials_leaves_room_for_others() {
+    fn held_syns_are_limited_per_source_and_in_total() {
         const FLOWS: usize = 4 * HELD_OF_ONE_MAX * HELD_PART;
         let [greedy, other] = [1, 2].map(|host| Ipv4Addr::new(10, 0, 0, host));
         let to = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 9), 80);

@@ -1,7 +1,7 @@
-//! The control socket of the proxy: tables in, answers and counters out.
+//! The proxy's control socket, which receives routing tables and returns responses and statistics.
 //!
-//! Whoever sends what is not a message loses its connection and changes nothing. Answers that the
-//! other side does not take are kept, up to a limit, then its connection ends.
+//! A malformed message closes the connection and changes nothing. Unread responses are queued up to
+//! a limit, after which the connection is closed.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,37 +16,37 @@ use crate::proxy::engine::Engine;
 use crate::proxy::slab::{Key, Slab};
 use crate::proxy::tag::Tag;
 
-/// The daemon's, the one after its restart, and somebody who looks.
+/// Enough for the daemon, its restarted instance and inspection tools.
 const CHANNELS_MAX: usize = 8;
 
-/// Answers kept for one connection.
+/// Maximum queued responses per connection.
 const OUTBOX_MAX: usize = 64;
 
-/// Messages taken before others go on.
+/// Messages handled before yielding to other events.
 const MESSAGES_MAX: usize = 64;
 
-/// All that is about the control socket.
+/// State of the control socket.
 #[derive(Debug)]
 pub(super) struct Control {
     pub(super) listener: Option<OwnedFd>,
-    /// Where it listens; to be removed at the end, unless another proxy took over.
+    /// The socket path. Removed on exit unless another proxy took over.
     pub(super) path: Option<PathBuf>,
-    /// Holds the exec root.
+    /// The lock on the exec root.
     pub(super) lock: Option<OwnedFd>,
     pub(super) build: String,
     pub(super) channels: Slab<Talk>,
-    /// To the proxies whose place this one took, while they drain.
+    /// Connections to the replaced proxies that are still draining.
     pub(super) predecessors: Vec<Channel>,
     refused: u64,
 }
 
-/// One connection.
+/// One control connection.
 #[derive(Debug)]
 pub(super) struct Talk {
     pub(super) channel: Channel,
     gather: Gather,
     outbox: VecDeque<Message>,
-    /// It got the listeners' sockets.
+    /// The peer has received the listening sockets.
     pub(super) takes_over: bool,
 }
 
@@ -69,7 +69,7 @@ impl Control {
 }
 
 impl Engine {
-    /// Takes connections.
+    /// Accepts pending control connections.
     pub(super) fn control_accept(&mut self) {
         while let Some(listener) = &self.control.listener {
             let channel = match accept_at(listener.as_fd()) {
@@ -109,7 +109,7 @@ impl Engine {
         }
     }
 
-    /// Messages came, or answers can go.
+    /// Handles a readable or writable control connection.
     pub(super) fn control_event(&mut self, key: Key) {
         let mut taken = 0;
         loop {
@@ -136,7 +136,7 @@ impl Engine {
             if taken >= MESSAGES_MAX
                 && let Some(talk) = self.control.channels.get(key)
             {
-                // Look again after the others: an edge-triggered event is told once.
+                // Yield to other events. Rearm, because an edge-triggered event fires only once.
                 let flags = EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT | EpollFlags::EPOLLET;
                 let mut event = EpollEvent::new(flags, Tag::Channel(key).into());
                 if self.epoll.modify(&talk.channel, &mut event).is_err() {
@@ -229,14 +229,14 @@ impl Engine {
         self.answer(key, Message::Refused(Refused { reason, version }));
     }
 
-    /// Sends now or keeps for later.
+    /// Sends a response, or queues it if the socket is full.
     pub(super) fn answer(&mut self, key: Key, message: Message) {
         let Some(talk) = self.control.channels.get_mut(key) else { return };
         talk.outbox.push_back(message);
         self.flush_outbox(key);
     }
 
-    /// False when the connection has ended.
+    /// Returns false if the connection is closed.
     fn flush_outbox(&mut self, key: Key) -> bool {
         let Some(talk) = self.control.channels.get_mut(key) else { return false };
         while let Some(message) = talk.outbox.front() {

@@ -1,9 +1,10 @@
-//! UDP: a session for each client of a listener or of an address on the cluster's networks, so that
-//! its datagrams reach one task and the answers come from the address that the client asked.
+//! UDP proxying. Each client of a listener or of a cluster network address gets a session, so that
+//! its datagrams reach one task and responses come from the address that it sent to.
 //!
-//! A session ends after a while without datagrams in either direction; at the limit the least
-//! recently used one ends, or the earliest of a host that has a good part of all. One whose task left the table ends with the client's next datagram,
-//! which begins another. Datagrams are never queued: what cannot be sent at once is dropped.
+//! A session expires when idle in both directions. At the session limit, the proxy evicts the
+//! oldest session of a host that has a large share, or else the least recently used one. If a
+//! session's task leaves the routing table, the client's next datagram starts a new session.
+//! Datagrams that cannot be sent at once are dropped, never queued.
 
 use std::collections::HashMap;
 use std::io::{IoSlice, IoSliceMut};
@@ -25,39 +26,37 @@ use crate::proxy::socket;
 use crate::proxy::tag::Tag;
 use crate::proxy::target::Target;
 
-/// After how long without datagrams a client is forgotten: one that asked a task of another node once
-/// (it holds a connection to that node, and most of these are name queries), one that asked here, and
-/// one that goes on asking and is answered.
+/// Idle timeouts for: a one-off request to a remote task (it holds a tunnel link, and is usually a
+/// DNS query), a one-off request to a local task, and an ongoing exchange.
 const IDLE_US: [u64; 3] = [5_000_000, 30_000_000, 90_000_000];
 
-/// Answered datagrams that make a stream.
+/// Responses after which a session counts as an ongoing exchange.
 const STREAM_ANSWERS: u8 = 2;
 
-/// Datagrams taken before others go on.
+/// Datagrams handled before yielding to other events.
 const DATAGRAMS_MAX: usize = 64;
 
-/// The longest datagram there is.
 const DATAGRAM_BYTES_MAX: usize = 65_536;
 
-/// One client and the task that answers it.
+/// One client and the task that serves it.
 #[derive(Debug)]
 pub(super) struct Session {
     target: Target,
     place: Place,
     from: From,
     server: OwnedFd,
-    /// The task is on another node: `server` is the end of a pair that leads there.
+    /// The task is remote, and `server` is one end of a socket pair that feeds the tunnel.
     far: bool,
     links: Links,
     answers: u8,
 }
 
-/// Where datagrams come from and which of our addresses they went to.
+/// The source of a datagram and the local address that it was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct From {
     client: SocketAddr,
     local: IpAddr,
-    /// Interface, told only where the address means nothing without it.
+    /// Interface index; set only for link-local addresses.
     interface: u32,
 }
 
@@ -69,7 +68,7 @@ pub(super) struct Sessions {
     by_host: Hosts,
     /// One for each of [`IDLE_US`].
     idle: [Queue; 3],
-    /// One datagram; empty until the first.
+    /// Receive buffer for one datagram, allocated on first use.
     buffer: Vec<u8>,
     control: Vec<u8>,
 }
@@ -96,12 +95,12 @@ impl Sessions {
         self.all.len()
     }
 
-    /// When the first session ends if nothing comes.
+    /// The earliest idle deadline.
     pub(super) fn next_due(&mut self) -> Option<u64> {
         self.idle.iter().filter_map(|queue| queue.first(&mut self.all)).map(|(_, due)| due).min()
     }
 
-    /// The one that was not used for the longest time.
+    /// The least recently used session.
     fn oldest(&mut self) -> Option<Key> {
         let first = |(queue, idle): (&Queue, u64)| {
             queue.first(&mut self.all).map(|(key, due)| (due - idle, key))
@@ -124,7 +123,7 @@ impl Sessions {
 }
 
 impl Session {
-    /// Which of [`IDLE_US`] it may be idle for.
+    /// The session's index into [`IDLE_US`].
     const fn kind(&self) -> usize {
         match self.far {
             _ if self.answers >= STREAM_ANSWERS => 2,
@@ -135,7 +134,7 @@ impl Session {
 }
 
 impl Engine {
-    /// Datagrams from clients.
+    /// Reads client datagrams from a listener.
     pub(super) fn datagrams_in(&mut self, port: Key) {
         let mut buffer = self.take_buffer();
         let mut control = std::mem::take(&mut self.sessions.control);
@@ -170,8 +169,8 @@ impl Engine {
         Some(self.ports.get(port)?.socket.as_ref()?.as_raw_fd())
     }
 
-    /// Passes on what a task sent to an address of the cluster's networks; false when nobody takes
-    /// it.
+    /// Forwards a datagram that a task sent to a cluster network address. Returns false if no task
+    /// accepts it.
     pub(super) fn pass_redirected(
         &mut self,
         target: Target,
@@ -183,14 +182,14 @@ impl Engine {
         self.pass_to_task(target, from, datagram)
     }
 
-    /// False when there is no task.
+    /// Returns false if no task is available.
     fn pass_to_task(&mut self, target: Target, from: From, datagram: &[u8]) -> bool {
         let Some(key) = self.session_for(target, from) else { return false };
         self.sessions.unqueue(key);
         self.sessions.enqueue(key, self.now);
         let Some(session) = self.sessions.all.get(key) else { return false };
         if session.far && datagram.is_empty() {
-            // It would be taken for the end.
+            // The tunnel would read an empty datagram as EOF.
             return true;
         }
         match send(session.server.as_raw_fd(), datagram, MsgFlags::MSG_NOSIGNAL) {
@@ -208,7 +207,7 @@ impl Engine {
         true
     }
 
-    /// The client's session, a new one where there is none or its task has left.
+    /// Returns the client's session, or creates one if there is none or its task has left.
     fn session_for(&mut self, target: Target, from: From) -> Option<Key> {
         if let Some(key) = self.sessions.by_client.get(&(target, from)).copied() {
             let place = self.sessions.all.get(key)?.place;
@@ -275,13 +274,14 @@ impl Engine {
         Some(key)
     }
 
-    /// Datagrams from a task.
+    /// Reads a task's responses.
     pub(super) fn datagrams_out(&mut self, key: Key) {
         let mut buffer = self.take_buffer();
         for _ in 0..DATAGRAMS_MAX {
             let Some(session) = self.sessions.all.get(key) else { break };
             match recv(session.server.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-                // The way to the other node is closed: the task there has refused, where it never answered.
+                // The tunnel stream closed. Without any response, that means the remote task
+                // refused.
                 Ok(0) if session.far && session.answers == 0 => self.session_failed(key),
                 Ok(0) if session.far => self.end_session(key),
                 Ok(length) => self.pass_to_client(key, &buffer[..length]),
@@ -318,7 +318,7 @@ impl Engine {
         }
     }
 
-    /// The task's host says that nobody listens there.
+    /// Handles an unreachable task port.
     fn session_failed(&mut self, key: Key) {
         let Some(session) = self.remove_session(key) else { return };
         self.note_failure(session.target, session.place);
@@ -359,13 +359,13 @@ impl Engine {
             }
         }
         if self.sessions.len() == 0 {
-            // Nothing passes: give the room back.
+            // Free the map's memory while idle.
             self.sessions.by_client = HashMap::new();
         }
         Some(session)
     }
 
-    /// Ends those that have been idle for long enough.
+    /// Expires idle sessions.
     pub(super) fn session_timers(&mut self) {
         loop {
             let sessions = &mut self.sessions;
@@ -377,7 +377,7 @@ impl Engine {
         }
     }
 
-    /// Ends all of a listener.
+    /// Closes all sessions of a listener.
     pub(super) fn forget_sessions(&mut self, port: Key) {
         if self.ports.get(port).is_none_or(|port| port.active == 0) {
             return;
@@ -391,7 +391,7 @@ impl Engine {
     }
 }
 
-/// One datagram and where it came from; `None` when that cannot be told.
+/// Receives one datagram. Returns `None` if its source is unknown.
 fn receive(fd: RawFd, buffer: &mut [u8], control: &mut [u8]) -> nix::Result<Option<(usize, From)>> {
     let mut iov = [IoSliceMut::new(buffer)];
     let got = recvmsg::<SockaddrStorage>(fd, &mut iov, Some(control), MsgFlags::empty())?;
@@ -434,13 +434,14 @@ fn answer(fd: RawFd, datagram: &[u8], from: From) -> nix::Result<usize> {
         })]),
     };
     match sent {
-        // The broadcast address of a network is none to answer from either, and looks like any other.
+        // A subnet broadcast address is not a valid source either, but looks like any other
+        // address.
         Err(Errno::EINVAL | Errno::ENETUNREACH) => send(&[]),
         sent => sent,
     }
 }
 
-/// No address to answer from.
+/// Whether `ip` is multicast or broadcast, and so not a valid source address.
 fn is_multicast(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_multicast() || ip.is_broadcast(),
@@ -456,7 +457,7 @@ mod tests {
     use crate::proxy::engine::Limits;
 
     #[test]
-    fn a_proxy_that_drains_keeps_a_port_until_its_last_client_has_gone() {
+    fn draining_keeps_a_udp_port_until_its_last_session_ends() {
         let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
         let ports = [53, 54].map(|port| {
             let (socket, _) = socket::pair().unwrap();
@@ -474,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asked_another_node_once_gives_its_connection_back_soon() {
+    fn one_off_remote_sessions_expire_first() {
         let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
         let target = Target::Listener(Key { index: 0, generation: 0 });
         let mut users = Vec::new();

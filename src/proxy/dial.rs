@@ -1,9 +1,8 @@
-//! How a TCP flow begins: a client is accepted and a task is dialled for it.
+//! Starts TCP flows: accepts a client and dials a task for it.
 //!
-//! Nothing of the client is read until a task has taken the call, so that any other can still have
-//! it: what it sends meanwhile waits in its socket. A task of another node is dialled by that node's
-//! proxy. At the limit of flows, and when the kernel is short of something, accepting pauses: clients
-//! wait in the kernel's queue.
+//! The proxy reads nothing from the client until a task has accepted, so it can still fail over to
+//! another task. A remote task is dialled by its own node's proxy. At the flow limit, or when the
+//! kernel is short of resources, accepting pauses and clients wait in the listen backlog.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -20,33 +19,33 @@ use crate::proxy::socket;
 use crate::proxy::tag::Tag;
 use crate::proxy::target::Target;
 
-/// When a task has not answered a dial for that long, the next one is dialled too.
+/// Delay before a hedged dial to the next task.
 const DIAL_US: u64 = 250_000;
 
-/// The last one to try gets longer: the kernel repeats a lost request after 1, 3 and 7 seconds.
+/// Timeout for the last candidate. The kernel retransmits a SYN after 1, 3 and 7 seconds.
 const DIAL_LAST_US: u64 = 10_000_000;
 
-/// Tasks that one client is offered to before it is reset.
+/// Maximum tasks tried for one client before it is reset.
 const DIALS_MAX: usize = 16;
 
-/// How often a client waits because this host is short of descriptors or memory, or its routes are
-/// behind: for some seconds.
+/// Maximum retries (a few seconds) while the host lacks descriptors or memory, or its routes are
+/// stale.
 const ROOM_LOOKS_MAX: u8 = 20;
 
-/// Links that one client may lose before its task has answered.
+/// Tunnel links that one client may lose before its task accepts.
 const LINKS_LOST_MAX: u8 = 3;
 
-/// Clients accepted before others go on.
+/// Clients accepted before yielding to other events.
 const ACCEPTS_MAX: usize = 64;
 
 /// How long accepting pauses when the kernel has no descriptor or memory for it.
 const PAUSE_US: u64 = 100_000;
 
-/// The task's side of a connection gets its keepalive when it has lived that long: most have not.
+/// Age at which the server socket gets keepalive. Most connections close earlier.
 const KEEPALIVE_AFTER_US: u64 = 10_000_000;
 
 impl Engine {
-    /// Takes waiting clients and dials for each of them.
+    /// Accepts pending clients and dials a task for each.
     pub(super) fn accept_clients(&mut self, port: Key) {
         let Some(burst) = self.ports.get(port).map(|port| port.burst) else { return };
         for count in 0..burst {
@@ -73,8 +72,8 @@ impl Engine {
         self.set_burst(port, next);
     }
 
-    /// A client of a published port. That may be a task of this node: one has a part of the flows only,
-    /// whatever it dials. Who it is, is asked when it could matter.
+    /// Admits a client of a published port. Local tasks are subject to their flow limit here too.
+    /// The peer address is only looked up when the proxy is busy enough for that to matter.
     fn let_in(&mut self, port: Key, client: OwnedFd) {
         let busy = self.flows.len() >= self.limits.flows / (2 * FLOWS_PART);
         let from = busy.then(|| socket::peer(client.as_fd())).flatten();
@@ -88,12 +87,11 @@ impl Engine {
         self.begin(Target::Listener(port), client, caller, None);
     }
 
-    /// Whether the next client may be accepted after this failure; accepting pauses where the host is
-    /// short of something.
+    /// Whether to keep accepting after this error. Pauses accepting on a resource shortage.
     pub(super) fn accepts_on(&mut self, errno: Errno) -> bool {
         match errno {
             Errno::EAGAIN => return false,
-            // The client has gone already, or a signal came.
+            // The client already disconnected, or a signal arrived.
             Errno::ECONNABORTED | Errno::EINTR | Errno::EPROTO => return true,
             _ => {}
         }
@@ -104,15 +102,15 @@ impl Engine {
         false
     }
 
-    /// How many clients to expect next time: asking once more, to hear that there are no more, is
-    /// worth its call only when they come in crowds.
+    /// Sets how many accepts to try next time. The extra call that returns `EAGAIN` only pays off
+    /// when clients arrive in bursts.
     fn set_burst(&mut self, port: Key, count: usize) {
         if let Some(port) = self.ports.get_mut(port) {
             port.burst = count.clamp(1, ACCEPTS_MAX);
         }
     }
 
-    /// Whether the listener's last turn was the one before this one.
+    /// Whether the listener was also ready in the previous loop iteration.
     fn crowded(&mut self, port: Key) -> bool {
         let turn = self.turn;
         let last =
@@ -120,8 +118,8 @@ impl Engine {
         last.is_some_and(|last| last + 1 == turn)
     }
 
-    /// A client that was accepted, wherever, and what it wants to reach; or one that is `held` back
-    /// until a task takes its call. Who is a task of this node has an address as `caller`.
+    /// Starts a flow to `target` for an accepted client, or for one whose SYN is `held` until a
+    /// task accepts. `caller` is set if the client is a local task.
     pub(super) fn begin(
         &mut self,
         target: Target,
@@ -140,8 +138,8 @@ impl Engine {
         self.dial(key);
     }
 
-    /// The datagrams of a client for a task of another node: what is sent into the socket goes there,
-    /// and the answers come out of it. It is closed when the task cannot be reached.
+    /// Starts a flow that tunnels a client's datagrams to a remote task. Returns the socket for
+    /// requests and responses, which is closed if the task is unreachable.
     pub(super) fn begin_datagrams(
         &mut self,
         target: Target,
@@ -164,7 +162,7 @@ impl Engine {
         None
     }
 
-    /// A stream that another node wants for a task of this one.
+    /// Starts a flow for a stream that another node opened to a local task.
     pub(super) fn begin_for(&mut self, link: Key, target: Target, picked: Picked) {
         let mut flow = Flow::new(target, None);
         if let Some(link) = self.hop.links.get(link).filter(|link| link.datagrams) {
@@ -182,10 +180,10 @@ impl Engine {
         }
     }
 
-    /// Dials the next task, and the next, until one is on its way.
+    /// Tries tasks in turn until one dial is in progress.
     pub(super) fn dial(&mut self, key: Key) {
         if self.flows.get(key).is_some_and(|flow| flow.datagrams.is_some()) {
-            // The client's next datagram is offered to another one.
+            // The client's next datagram picks another task.
             self.cut(key);
             return;
         }
@@ -218,7 +216,7 @@ impl Engine {
                     self.wait_for_room(key);
                     return;
                 }
-                // No free port of this host towards that task: not its fault.
+                // This host is out of ephemeral ports, so do not penalize the task.
                 Err(Errno::EADDRNOTAVAIL) => {
                     if let Some(port) = self.listener(target) {
                         port.dial_failures += 1;
@@ -233,7 +231,7 @@ impl Engine {
         }
     }
 
-    /// Begins a connection to a task of this node.
+    /// Starts a connection to a local task.
     fn dial_here(&mut self, key: Key, addr: SocketAddr) -> nix::Result<()> {
         let source = self.flow_source(key, addr);
         let fd = match self.flows.get(key).and_then(|flow| flow.datagrams.as_ref()) {
@@ -258,7 +256,8 @@ impl Engine {
         }
     }
 
-    /// No task is left to be dialled: one may still answer, or other routes be on their way.
+    /// Handles running out of candidates. A hedged dial may still succeed, or new routes may
+    /// arrive.
     fn none_left(&mut self, key: Key) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         if let Some(rival) = flow.rival.take() {
@@ -288,7 +287,7 @@ impl Engine {
         self.give_up(target, Dialled { place, server, link }, true);
     }
 
-    /// Leaves a task that was dialled; whether it gets a rest follows from whose fault it was.
+    /// Abandons a dial. The task is backed off only if `failed` is set.
     pub(super) fn give_up(&mut self, target: Target, dialled: Dialled, failed: bool) {
         let now = self.now;
         if failed && let Some(port) = self.listener(target) {
@@ -309,7 +308,7 @@ impl Engine {
         }
     }
 
-    /// The connection that was counted for the flow's task is none.
+    /// Releases the connection counted for the flow's task.
     pub(super) fn uncount(&mut self, key: Key) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         let (target, place) = (flow.target, flow.place.take());
@@ -318,8 +317,7 @@ impl Engine {
         }
     }
 
-    /// It is this host that is short of something, not the task: later, and no new clients until
-    /// then.
+    /// Retries later and pauses accepting, because this host is short of resources.
     fn wait_for_room(&mut self, key: Key) {
         self.uncount(key);
         let Some(flow) = self.flows.get_mut(key) else { return };
@@ -332,7 +330,7 @@ impl Engine {
         self.pause(Some(self.now + PAUSE_US));
     }
 
-    /// The task refused, or did not answer in time; or there may be room by this time.
+    /// Tries the next task after a refusal, a timeout or a wait for resources.
     pub(super) fn dial_next(&mut self, key: Key) {
         self.leave_queue(key);
         if self.is_answered(key) {
@@ -340,19 +338,19 @@ impl Engine {
         }
         self.note_failed_dial(key);
         if self.flows.get(key).is_some_and(|flow| flow.client.is_none()) {
-            // The node that asked tries another one.
+            // The requesting node does the failover.
             self.cut(key);
             return;
         }
         self.dial(key);
     }
 
-    /// The link was closed before the task was asked: that is not its fault.
+    /// Redials without penalizing the task, because the link closed before the request reached it.
     pub(super) fn dial_again(&mut self, key: Key) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         flow.looks += 1;
         if flow.looks > LINKS_LOST_MAX {
-            // Where no other task is left, new links may do what these did not.
+            // If no other task is left, retry on new links.
             flow.stale = true;
             self.dial_next(key);
             return;
@@ -362,7 +360,7 @@ impl Engine {
         self.dial(key);
     }
 
-    /// The task took the call: from here on the client is heard.
+    /// Starts forwarding after the task has accepted.
     pub(super) fn open(&mut self, key: Key) {
         if self.awaits_client(key) {
             return;
@@ -381,7 +379,7 @@ impl Engine {
         let Some(flow) = self.flows.get_mut(key) else { return };
         (flow.phase, flow.looks) = (Phase::Open, 0);
         flow.tried = Vec::new();
-        // The request is most often there already; the task may have spoken first.
+        // The request has usually arrived already, and the task may have sent first.
         flow.up.readable = true;
         if flow.client.is_none()
             && let Some(link) = flow.link
@@ -399,7 +397,7 @@ impl Engine {
             }
         }
         if flow.phase != Phase::Open {
-            // The client failed at once: the flow waits for its end in another queue by now.
+            // The client failed at once, and the flow is already in the resetting queue.
             return;
         }
         let young = self.now + KEEPALIVE_AFTER_US;
@@ -425,7 +423,7 @@ mod tests {
     use crate::proxy::flow::Side;
     use crate::proxy::pump::COPY_BYTES;
 
-    /// Both ends of a connection; the accepted one has room for `room` bytes, if that is told.
+    /// Both ends of a connection. `room` sets the accepted end's receive buffer size.
     fn connection(room: Option<usize>) -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         if let Some(room) = room {
@@ -435,7 +433,7 @@ mod tests {
         (dialled, listener.accept().unwrap().0)
     }
 
-    /// A client whose task has taken the call.
+    /// Opens a flow between two connected sockets.
     fn open(engine: &mut Engine, client: TcpStream, server: TcpStream) -> Key {
         for socket in [&client, &server] {
             socket.set_nonblocking(true).unwrap();
@@ -448,8 +446,8 @@ mod tests {
         key
     }
 
-    /// A client that resets after a full read's worth of bytes, before a task has taken the call,
-    /// and a task that is slow to read them: the flow is resetting before it was ever young.
+    /// The client sends a full buffer and resets before the task accepts, and the task reads
+    /// slowly. The flow starts resetting before it enters the `young` queue.
     #[test]
     fn a_flow_that_fails_while_it_opens_is_in_one_queue() {
         let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
@@ -472,9 +470,9 @@ mod tests {
         drop(task);
     }
 
-    /// Swarm's mesh forgets it after 900 s.
+    /// Swarm's routing mesh drops idle connections after 900 s.
     #[test]
-    fn a_connection_that_is_quiet_for_a_day_goes_on() {
+    fn idle_connection_survives_a_day() {
         let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
         let ((mut user, client), (server, mut task)) = (connection(None), connection(None));
         let key = open(&mut engine, client, server);

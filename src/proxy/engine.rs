@@ -1,8 +1,8 @@
-//! The proxy's one thread: waits for events, and does what they ask for.
+//! The proxy's single-threaded event loop.
 //!
-//! Owns every socket, flow and session. Nothing in it waits except `epoll_wait`, which has no
-//! time-out while nothing is due: an idle proxy does not wake up. State lives in this process
-//! only; what the daemon told last stays in force while the daemon is away.
+//! It owns every socket, flow and session. Only `epoll_wait` blocks, without a timeout when no
+//! timer is set, so an idle proxy never wakes up. Nothing is persisted. The last routing table
+//! stays in effect while the daemon is down.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsFd, OwnedFd};
@@ -29,14 +29,13 @@ use crate::proxy::socket;
 use crate::proxy::tag::Tag;
 use crate::proxy::target::{Services, Target};
 
-/// Events taken at once.
 const EVENTS_MAX: usize = 256;
 
-/// Names the servers that the host asks.
+/// Lists the host's DNS servers.
 pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// What this process may hold at once. At the limit of flows accepting pauses (clients wait in the
-/// kernel's queue); at the limit of sessions the least recently used one is forgotten.
+/// Capacity limits. At the flow limit accepting pauses and clients wait in the listen backlog. At
+/// the session limit the least recently used session is evicted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) flows: usize,
@@ -53,17 +52,17 @@ pub(super) struct Port {
     pub(super) source: Source,
     pub(super) active: u64,
     pub(super) total: u64,
-    /// Of flows that have ended; those of open ones are with the flow.
+    /// Counts closed flows only. Open flows have their own counters.
     pub(super) bytes_in: u64,
     pub(super) bytes_out: u64,
     pub(super) dial_failures: u64,
     pub(super) unserved: u64,
-    /// Clients to accept at once, and the turn in which that was last done.
+    /// Clients to accept per event, and the loop iteration of the last full batch.
     pub(super) burst: usize,
     pub(super) last_turn: u64,
 }
 
-/// All that the process is.
+/// The proxy's entire state.
 #[derive(Debug)]
 pub(super) struct Engine {
     pub(super) epoll: Epoll,
@@ -87,13 +86,13 @@ pub(super) struct Engine {
     pub(super) dns: Dns,
     pub(super) table: RouteTable,
     pub(super) version: u64,
-    /// Microseconds since the start, read once per turn.
+    /// Microseconds since the start, read once per loop iteration.
     pub(super) now: u64,
-    /// Counts the turns.
+    /// The loop iteration counter.
     pub(super) turn: u64,
-    /// No new connections: end with the last one.
+    /// Accept nothing new, and exit when the last connection closes.
     pub(super) draining: bool,
-    /// End at the end of this turn.
+    /// Exit after this iteration.
     pub(super) over: bool,
     pause: Pause,
     pauses: u64,
@@ -103,9 +102,9 @@ pub(super) struct Engine {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pause {
     No,
-    /// Until flows have ended.
+    /// Until the flow count drops below the limit.
     Full,
-    /// Until then.
+    /// Until this time.
     Till(u64),
 }
 
@@ -143,7 +142,7 @@ impl Engine {
         })
     }
 
-    /// Until the end of the process.
+    /// Runs the event loop until the proxy should exit.
     pub(super) fn run_loop(&mut self) -> nix::Result<()> {
         let mut events = vec![EpollEvent::empty(); EVENTS_MAX];
         while !self.is_over() {
@@ -210,7 +209,7 @@ impl Engine {
         }
     }
 
-    /// Until the next thing is due.
+    /// The time until the next timer.
     fn timeout(&mut self) -> EpollTimeout {
         if !self.again.is_empty() || self.hop.has_more() {
             return EpollTimeout::ZERO;
@@ -229,13 +228,14 @@ impl Engine {
         EpollTimeout::from(u16::try_from(millis).unwrap_or(u16::MAX))
     }
 
-    /// Stops accepting, until a time or until flows have ended.
+    /// Pauses accepting until `till`, or until the flow count drops if it is `None`.
     pub(super) fn pause(&mut self, till: Option<u64>) {
         self.pauses += u64::from(self.pause == Pause::No);
         self.listen(till.map_or(Pause::Full, Pause::Till));
     }
 
-    /// A little below the limit, so that a full proxy does not pause for each single client.
+    /// Resumes slightly below the limit, so that a full proxy does not pause again for every
+    /// client.
     pub(super) fn resume_below_limit(&mut self) {
         if self.pause == Pause::Full
             && self.flows.len() <= self.limits.flows - self.limits.flows / 64
@@ -249,8 +249,8 @@ impl Engine {
         self.listen(Pause::No);
     }
 
-    /// What to wait for on a listener, for `clients` or for other nodes: these are still heard by a
-    /// proxy that is full, and told so.
+    /// The epoll flags for a client listener or the tunnel listener. A full proxy still accepts
+    /// other nodes, to report that it is full.
     pub(super) fn listens(&self, clients: bool) -> EpollFlags {
         match self.pause {
             Pause::No => EpollFlags::EPOLLIN,
@@ -289,7 +289,7 @@ impl Engine {
         }
     }
 
-    /// Puts a table in force: listeners that stay and their connections are not touched.
+    /// Applies a routing table without disturbing the remaining listeners or their connections.
     pub(super) fn apply(&mut self, table: RouteTable, version: u64) -> Applied {
         let gone: Vec<ListenKey> =
             self.by_key.keys().filter(|key| table.listener(key).is_none()).copied().collect();
@@ -328,7 +328,7 @@ impl Engine {
         Applied { version, errors, omitted: u32::try_from(omitted).unwrap_or(u32::MAX) }
     }
 
-    /// Adds a listener, with its socket when another proxy has opened it before.
+    /// Adds a listener. `socket` is set if it is inherited from another proxy.
     pub(super) fn add_port(&mut self, key: ListenKey, socket: Option<OwnedFd>) -> Key {
         let opened = socket.is_some();
         let port = self.ports.insert(Port {
@@ -378,7 +378,7 @@ impl Engine {
         }
     }
 
-    /// Closes a listener; its TCP connections go on.
+    /// Closes a listener. Its TCP connections stay open.
     fn close_port(&mut self, key: &ListenKey) {
         let Some(port) = self.by_key.remove(key) else { return };
         self.forget_sessions(port);
@@ -387,8 +387,8 @@ impl Engine {
         }
     }
 
-    /// Closes all listeners; the process ends with the last connection. What UDP clients still
-    /// await is passed back through the sockets kept for it, each until its last client has gone.
+    /// Closes all listeners; the process exits after the last connection. A UDP socket stays open
+    /// for responses until its last session ends.
     pub(super) fn drain(&mut self) {
         self.draining = true;
         self.close_redirect();
@@ -443,8 +443,8 @@ impl Engine {
     }
 }
 
-/// Needed before a listener is closed: a socket that another process holds too would go on telling
-/// events.
+/// Required before closing a listener: epoll keeps reporting a socket that another process also
+/// holds.
 fn unwatch(epoll: &Epoll, port: &Port) {
     if let Some(socket) = &port.socket
         && let Err(errno) = epoll.delete(socket.as_fd())

@@ -1,10 +1,10 @@
-//! A TCP connection from a client to a task: passing on and ending. How it begins is in
-//! [`crate::proxy::dial`].
+//! Forwards and closes a flow, that is, a TCP connection from a client to a task.
+//! [`crate::proxy::dial`] starts flows.
 //!
-//! A flow is `Dialing` (nothing of the client has been read, so that any task can still take it),
-//! then `Open`, and `Resetting` when one side failed and the other has not yet taken what came
-//! before. Half-close and reset go through both ways. An idle flow has no time-out; keepalive
-//! reaps the dead.
+//! A flow starts in `Dialing`, where nothing is read from the client so that failover is possible.
+//! It then becomes `Open`, and `Resetting` if one side fails while the other still has data to
+//! receive. Half-close and reset propagate both ways. There is no idle timeout; keepalive detects
+//! dead peers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -22,8 +22,8 @@ use crate::proxy::socket;
 use crate::proxy::tag::Tag;
 use crate::proxy::target::Target;
 
-/// How often a flow that was reset looks whether the other side has taken what came before, and
-/// how often at most.
+/// Interval and maximum number of polls for whether the surviving side of a reset flow has received
+/// the remaining data.
 const RESET_LOOK_US: u64 = 20_000;
 const RESET_LOOKS_MAX: u8 = 50;
 
@@ -31,23 +31,23 @@ const RESET_LOOKS_MAX: u8 = 50;
 #[derive(Debug)]
 pub(super) struct Flow {
     pub(super) target: Target,
-    /// The task, while a connection to it is counted.
+    /// The backend for which this connection is counted.
     pub(super) place: Option<Place>,
     pub(super) phase: Phase,
-    /// `None`: the proxy of another node, at the end of `link`. While the client is held back,
-    /// something that stands in for it.
+    /// `None` if the client is a remote proxy on `link`. A placeholder while the client's SYN is
+    /// held.
     pub(super) client: Option<OwnedFd>,
     /// The task of this node that dialled a service or another task.
     pub(super) caller: Option<Ipv4Addr>,
-    /// The client that is held back, and what it dialled.
+    /// The endpoints of the held SYN.
     pub(super) held: Option<Ends>,
-    /// `None` while there is none, or where `link` leads to it.
+    /// `None` if no task is dialled or the task is behind `link`.
     pub(super) server: Option<OwnedFd>,
-    /// The connection with another proxy that stands for the side without a socket.
+    /// The tunnel link that replaces the missing socket.
     pub(super) link: Option<Key>,
-    /// Dialled before, and may still answer.
+    /// An earlier dial that may still succeed (hedged dial).
     pub(super) rival: Option<Box<Dialled>>,
-    /// It carries datagrams, of this client; `client` is then the end of a pair of sockets.
+    /// The UDP client, if the flow carries datagrams. `client` is then one end of a socket pair.
     pub(super) datagrams: Option<Box<SocketAddr>>,
     /// Client to server.
     pub(super) up: Half,
@@ -55,18 +55,18 @@ pub(super) struct Flow {
     pub(super) down: Half,
     pub(super) links: Links,
     pub(super) tried: Vec<Place>,
-    /// It is the last task's turn.
+    /// The flow is in the `patient` queue, with the last candidate's longer timeout.
     pub(super) patient: bool,
-    /// The client's socket tells when it is writable; most are never full.
+    /// The client socket is registered for `EPOLLOUT`. Most never fill up and do not need it.
     pub(super) client_tells: bool,
-    /// In the list of those that go on after the others.
+    /// The flow has yielded and is queued to run again.
     pub(super) again: bool,
     pub(super) looks: u8,
-    /// A node said that its routes are others.
+    /// The routes may be stale, so a retry may succeed.
     pub(super) stale: bool,
 }
 
-/// A task that was dialled.
+/// A dial in progress.
 #[derive(Debug)]
 pub(super) struct Dialled {
     pub(super) place: Place,
@@ -138,7 +138,7 @@ impl Engine {
             from.readable = true;
         }
         from.urgent |= events.contains(EpollFlags::EPOLLPRI);
-        // A task that is dialled is another one next time.
+        // While dialling, the next event may come from another task's socket.
         from.dead |= flow.phase != Phase::Dialing && events.intersects(failed);
         let unblocked = into.blocked && events.intersects(EpollFlags::EPOLLOUT | failed);
         let readable = from.readable && !from.blocked;
@@ -154,7 +154,7 @@ impl Engine {
         }
     }
 
-    /// Moves what `from` has (or both) until nothing more can be done now.
+    /// Forwards data from `from` (or both sides) until it would block.
     pub(super) fn run(&mut self, key: Key, from: Option<Side>) {
         match self.flows.get(key).map(|flow| flow.phase) {
             Some(Phase::Open) => {}
@@ -162,7 +162,7 @@ impl Engine {
                 self.drain_failed(key, failed);
                 return;
             }
-            // The task has answered, and its client is still held back.
+            // The task has accepted, but the client's SYN is still held.
             Some(Phase::Dialing) | None => return,
         }
         for side in [Side::Client, Side::Server] {
@@ -191,7 +191,7 @@ impl Engine {
         }
     }
 
-    /// Tells the sink that its source has ended.
+    /// Propagates EOF from `from` to the other side.
     fn end_sink(&mut self, key: Key, from: Side) {
         let Some(flow) = self.flows.get(key) else { return };
         let sink = match from {
@@ -201,7 +201,7 @@ impl Engine {
         match (sink, flow.link) {
             (Some(sink), _) => {
                 if let Err(errno) = shutdown(sink.as_raw_fd(), Shutdown::Write) {
-                    // It has failed meanwhile, which an event will tell.
+                    // The socket has failed; an event will report that.
                     log::debug!("half-close of a connection: {errno}");
                 }
             }
@@ -210,12 +210,12 @@ impl Engine {
         }
     }
 
-    /// One direction; false when the flow has ended.
+    /// Runs one direction. Returns false if the flow has closed.
     fn run_half(&mut self, key: Key, from: Side) -> bool {
         let Some(flow) = self.flows.get(key) else { return false };
         let half = if from == Side::Client { &flow.up } else { &flow.down };
         if half.shut {
-            // All that it had sent has passed, so no read tells that it is gone.
+            // This side has reached EOF, so no read will report its failure.
             return !half.dead || self.fail(key, from);
         }
         let Some(step) = self.pass(key, from) else { return true };
@@ -228,7 +228,7 @@ impl Engine {
                 }
                 true
             }
-            // There is no half-close between datagrams, and nothing that must still arrive.
+            // Datagram flows have no half-close and nothing to flush.
             Step::End | Step::SourceFailed | Step::SinkFailed if flow.datagrams.is_some() => {
                 self.cut(key);
                 false
@@ -242,7 +242,7 @@ impl Engine {
                     return self.fail(key, from);
                 }
                 let sink = if from == Side::Client { &flow.server } else { &flow.client };
-                // A socket is closed now; a link must be told.
+                // A socket is about to be closed anyway, but a link needs an explicit FIN.
                 if !over || sink.is_none() {
                     self.end_sink(key, from);
                 }
@@ -256,7 +256,7 @@ impl Engine {
         }
     }
 
-    /// The client's socket tells when it is writable only from the first time that it is full.
+    /// Registers the client socket for `EPOLLOUT` the first time that it fills up.
     fn watch_client(&mut self, key: Key) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         if !flow.down.blocked || flow.client_tells || flow.phase == Phase::Dialing {
@@ -274,7 +274,8 @@ impl Engine {
 }
 
 impl Engine {
-    /// One side failed: the other gets what came before, then a reset. False when that is done.
+    /// Handles a failed side: the other gets the remaining data, then a reset. Returns false once
+    /// the flow has closed.
     pub(super) fn fail(&mut self, key: Key, failed: Side) -> bool {
         let Some(flow) = self.flows.get_mut(key) else { return false };
         if flow.phase != Phase::Open {
@@ -295,7 +296,7 @@ impl Engine {
         self.drain_failed(key, failed)
     }
 
-    /// Passes on what the failed side had sent; false when the flow has ended.
+    /// Forwards the failed side's remaining data. Returns false if the flow has closed.
     fn drain_failed(&mut self, key: Key, failed: Side) -> bool {
         let Some(step) = self.pass(key, failed) else { return true };
         let Some(flow) = self.flows.get_mut(key) else { return false };
@@ -306,9 +307,9 @@ impl Engine {
         let over = match step {
             Step::Wait | Step::Again => false,
             Step::End | Step::SourceFailed => {
-                // What it holds must still arrive, but there will not be more.
+                // No more data will come, but buffered data must still be delivered.
                 (half.ended, half.shut) = (true, !half.holds_bytes());
-                // A link keeps the order of bytes and reset itself.
+                // A link already orders the reset after the data.
                 half.shut && sink.as_ref().is_none_or(|fd| socket::unacknowledged(fd.as_fd()) == 0)
             }
             Step::SinkFailed => true,
@@ -324,8 +325,7 @@ impl Engine {
         true
     }
 
-    /// What time brings: dials that take too long, resets that waited, flows that are no longer
-    /// young.
+    /// Handles dial timeouts, delayed keepalive and pending resets.
     pub(super) fn flow_timers(&mut self) {
         while let Some(key) = self.dialing.pop(&mut self.flows, self.now) {
             self.dial_beside(key);
@@ -350,7 +350,7 @@ impl Engine {
         }
     }
 
-    /// Resets whatever side there is.
+    /// Removes the flow and resets its sockets.
     pub(super) fn cut(&mut self, key: Key) {
         let Some(flow) = self.take_out(key) else { return };
         for socket in [flow.server, flow.client].into_iter().flatten() {
@@ -430,7 +430,7 @@ mod tests {
     #[test]
     fn datagrams_that_a_task_refuses_end_their_flow_at_once() {
         let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
-        // Nobody is there any more.
+        // A closed port.
         let nobody = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let (client, user) = socket::pair().unwrap();
         let port = Key { index: 0, generation: 0 };

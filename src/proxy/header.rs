@@ -1,14 +1,14 @@
-//! The header by which a task learns who its client is: PROXY, versions 1 and 2, as HAProxy defines
-//! them. Pure.
+//! Encodes HAProxy's PROXY protocol headers, versions 1 and 2, which give a task its client's
+//! address.
 //!
-//! It goes to the task before the client's first byte, so only what expects it may get it.
+//! The header precedes the client's first byte, so it must only be sent to tasks that expect it.
 
 use std::net::{IpAddr, SocketAddr};
 
 /// Begins every header of version 2.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 
-/// Version 2, a connection for somebody else.
+/// Version 2, command PROXY.
 const FOR_ANOTHER: u8 = 0x21;
 
 const TCP_V4: u8 = 0x11;
@@ -54,9 +54,9 @@ fn same_family(from: SocketAddr, to: SocketAddr) -> (IpAddr, IpAddr) {
 mod tests {
     use super::*;
 
-    /// The bytes of the specification's own layout, for a client of each family.
+    /// Covers both address families.
     #[test]
-    fn the_bytes_are_those_of_the_specification() {
+    fn headers_match_the_specification() {
         for (from, to, one, two) in [
             (
                 "192.0.2.7:4660",

@@ -1,11 +1,12 @@
-//! Sessions by the host of their clients: one that fills the table makes room itself, not the others.
+//! Indexes UDP sessions by client host, so that a host that fills the table evicts its own
+//! sessions.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 
 use crate::proxy::slab::Key;
 
-/// A host is asked to make room itself when it has more than one in so many of all.
+/// A host evicts its own sessions once it has more than 1/`PART` of the limit.
 const PART: usize = 4;
 
 /// The sessions of each host, the earliest first.
@@ -26,12 +27,12 @@ impl Hosts {
             self.0.remove(&host);
         }
         if self.0.is_empty() {
-            // Nothing passes: give the room back.
+            // Free the map's memory while idle.
             self.0 = HashMap::new();
         }
     }
 
-    /// The earliest session of a host that has more than its part of `limit`.
+    /// The oldest session of `host`, if it exceeds its share of `limit`.
     pub(super) fn surplus(&self, host: IpAddr, limit: usize) -> Option<Key> {
         let own = self.0.get(&host).filter(|own| own.len() > limit / PART)?;
         own.front().copied()

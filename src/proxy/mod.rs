@@ -1,9 +1,9 @@
-//! The data plane, a process of its own: listeners, connections, UDP sessions.
+//! The proxy: the data plane process, which serves listeners, TCP connections and UDP sessions.
 //!
-//! One per exec root, one thread. It gets its routes from the daemon over a control socket
-//! (`crate::model::control`) and keeps the last table while the daemon is away; a newer binary
-//! takes its sockets over while it drains. A task of another
-//! node is reached through that node's proxy ([`hop`]).
+//! There is one single-threaded proxy per exec root. It receives routes from the daemon over a
+//! control socket (`crate::model::control`) and keeps the last table while the daemon is down. On
+//! an upgrade, the new binary takes over the sockets and the old one drains. Remote tasks are
+//! reached through a tunnel to their node's proxy ([`hop`]).
 
 mod balance;
 mod calls;

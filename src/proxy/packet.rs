@@ -1,9 +1,9 @@
-//! IPv4 packets that the proxy writes itself: datagrams and echoes from addresses that this host
-//! does not have (RFC 791, 768, 792). Pure.
+//! Builds and parses raw IPv4 packets, so that the proxy can respond from addresses that this host
+//! does not have (RFC 791, 768, 792).
 //!
-//! A socket bound to such an address would do for datagrams, but not where another program holds
-//! the port on every address, as a name server of the host does. The kernel fills in the
-//! packet's length and its head's checksum.
+//! A UDP socket bound to such an address would fail where another program, such as the host's DNS
+//! server, holds the port on all addresses. The kernel fills in the packet length and header
+//! checksum.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -11,7 +11,7 @@ const HEAD_BYTES: usize = 20;
 const HOPS: u8 = 64;
 const MORE_FRAGMENTS: u16 = 0x2000;
 
-/// Payload of a fragment, a multiple of 8; with its head it fits through every link.
+/// Payload size of a fragment: a multiple of 8 that fits every link's MTU with its header.
 const FRAGMENT_BYTES: usize = 1_240;
 
 const ICMP: u8 = 1;
@@ -21,12 +21,12 @@ const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 const UNREACHABLE: [u8; 2] = [3, 3];
 
-/// Bits of a segment: the first of a connection, a reset, an acknowledgement.
+/// TCP flags.
 const SYN: u8 = 0x02;
 const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
 
-/// A datagram in one packet.
+/// Builds a UDP packet.
 pub(super) fn datagram(from: SocketAddrV4, to: SocketAddrV4, data: &[u8]) -> Vec<u8> {
     let length = u16::try_from(8 + data.len()).unwrap_or(u16::MAX);
     let mut packet = head(UDP, *from.ip(), *to.ip());
@@ -37,7 +37,7 @@ pub(super) fn datagram(from: SocketAddrV4, to: SocketAddrV4, data: &[u8]) -> Vec
     sum_up(packet, UDP, 6)
 }
 
-/// Who sent a datagram, to whom, and its data; `None` when it is not a whole one.
+/// Parses a UDP packet into source, destination and payload. `None` if it is not a complete one.
 pub(super) fn sent(packet: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4, &[u8])> {
     let (source, target) = ends(packet)?;
     let datagram = body(packet)?;
@@ -51,7 +51,7 @@ pub(super) fn sent(packet: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4, &[u8])>
     ))
 }
 
-/// The first packet of a connection.
+/// A parsed TCP SYN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Call {
     pub(super) from: SocketAddrV4,
@@ -59,7 +59,7 @@ pub(super) struct Call {
     number: u32,
 }
 
-/// Reads the first packet of a connection; `None` when it is not one.
+/// Parses a TCP SYN; `None` for any other packet.
 pub(super) fn call(packet: &[u8]) -> Option<Call> {
     let (source, target) = ends(packet)?;
     let [a, b, c, d, e, f, g, h, _, _, _, _, _, flags] = *body(packet)?.first_chunk::<14>()?;
@@ -70,8 +70,8 @@ pub(super) fn call(packet: &[u8]) -> Option<Call> {
     })
 }
 
-/// The first packet of a connection once more, without data that it may have had: the client sends
-/// that again. Its checksum was perhaps never filled in.
+/// Rebuilds a SYN for reinjection. Drops any payload, which the client retransmits, and recomputes
+/// the checksum, which may never have been filled in.
 pub(super) fn call_again(packet: &[u8]) -> Option<Vec<u8>> {
     let Call { from, to, .. } = call(packet)?;
     let segment = body(packet)?;
@@ -81,7 +81,7 @@ pub(super) fn call_again(packet: &[u8]) -> Option<Vec<u8>> {
     Some(sum_up(again, TCP, 16))
 }
 
-/// Resets the connection that this packet would begin.
+/// Builds the RST that answers a SYN.
 pub(super) fn call_refused(packet: &[u8]) -> Option<Vec<u8>> {
     let Call { from, to, number } = call(packet)?;
     let mut reset = head(TCP, *to.ip(), *from.ip());
@@ -93,7 +93,7 @@ pub(super) fn call_refused(packet: &[u8]) -> Option<Vec<u8>> {
     Some(sum_up(reset, TCP, 16))
 }
 
-/// The same packet in parts that fit everywhere; `id` tells them from others'.
+/// Fragments a packet. `id` is the IP identification field.
 pub(super) fn fragments(packet: &[u8], id: u16) -> Vec<Vec<u8>> {
     let (head, data) = packet.split_at(HEAD_BYTES.min(packet.len()));
     let count = data.len().div_ceil(FRAGMENT_BYTES);
@@ -108,27 +108,27 @@ pub(super) fn fragments(packet: &[u8], id: u16) -> Vec<Vec<u8>> {
     data.chunks(FRAGMENT_BYTES).enumerate().map(cut).collect()
 }
 
-/// Says that nobody takes datagrams at `to`, to whom `from` sent one.
+/// Builds the ICMP port unreachable error for a datagram from `from` to `to`.
 pub(super) fn unreachable(from: SocketAddrV4, to: SocketAddrV4) -> Vec<u8> {
     let mut packet = head(ICMP, *to.ip(), *from.ip());
     packet.extend(UNREACHABLE);
     packet.extend([0; 6]);
-    // The head of what was sent, and its first eight bytes.
+    // The original IP header and the first eight payload bytes.
     let sent = datagram(from, to, &[]);
     packet.extend(sent);
-    // Some clients look whether it has a length.
+    // Some clients check the quoted packet's length.
     packet[HEAD_BYTES + 8 + 3] = 28;
     seal(packet)
 }
 
-/// Who pinged whom.
+/// The source and destination of an ICMP echo request.
 pub(super) fn pinged(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let body = body(packet)?;
     let whole = packet[9] == ICMP && body.len() >= 8 && body[0] == ECHO_REQUEST;
     ends(packet).filter(|_| whole)
 }
 
-/// The answer to a ping.
+/// Builds the reply to an ICMP echo request.
 pub(super) fn pong(packet: &[u8]) -> Option<Vec<u8>> {
     let (from, to) = pinged(packet)?;
     let mut answer = head(ICMP, to, from);
@@ -137,13 +137,13 @@ pub(super) fn pong(packet: &[u8]) -> Option<Vec<u8>> {
     Some(seal(answer))
 }
 
-/// Where a packet comes from and where it goes.
+/// The source and destination addresses.
 fn ends(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let address = |at: usize| packet.get(at..at + 4)?.first_chunk::<4>().copied();
     Some((address(12)?.into(), address(16)?.into()))
 }
 
-/// What follows the head, which may have options.
+/// The payload after the IP header and its options.
 fn body(packet: &[u8]) -> Option<&[u8]> {
     let length = usize::from(packet.first()? & 0xf) * 4;
     if length < HEAD_BYTES { None } else { packet.get(length..) }
@@ -156,13 +156,13 @@ fn head(protocol: u8, from: Ipv4Addr, to: Ipv4Addr) -> Vec<u8> {
     head
 }
 
-/// Puts the checksum into a packet of TCP or UDP, `at` bytes behind the head.
+/// Writes the TCP or UDP checksum at offset `at` after the IP header.
 fn sum_up(mut packet: Vec<u8>, protocol: u8, at: usize) -> Vec<u8> {
     let at = HEAD_BYTES + at;
     packet[at..at + 2].copy_from_slice(&[0; 2]);
     let length = u32::try_from(packet.len() - HEAD_BYTES).unwrap_or(0);
     let sum = match checksum(u32::from(protocol) + length, &packet[12..]) {
-        // By 0 UDP would say that there is none.
+        // In UDP, 0 means no checksum.
         0 => u16::MAX,
         sum => sum,
     };
@@ -170,7 +170,7 @@ fn sum_up(mut packet: Vec<u8>, protocol: u8, at: usize) -> Vec<u8> {
     packet
 }
 
-/// Puts the checksum into a message of ICMP.
+/// Writes the ICMP checksum.
 fn seal(mut packet: Vec<u8>) -> Vec<u8> {
     packet[HEAD_BYTES + 2..HEAD_BYTES + 4].copy_from_slice(&[0; 2]);
     let sum = checksum(0, &packet[HEAD_BYTES..]);
@@ -178,7 +178,7 @@ fn seal(mut packet: Vec<u8>) -> Vec<u8> {
     packet
 }
 
-/// The internet's checksum (RFC 1071).
+/// The Internet checksum (RFC 1071).
 fn checksum(start: u32, bytes: &[u8]) -> u16 {
     let word = |two: &[u8]| u32::from(two[0]) << 8 | two.get(1).map_or(0, |low| u32::from(*low));
     let mut sum = bytes.chunks(2).map(word).fold(start, u32::wrapping_add);
@@ -197,10 +197,10 @@ mod tests {
     }
 
     #[test]
-    fn a_datagram_has_the_checksum_that_others_compute() {
+    fn udp_checksum_matches_a_known_value() {
         let packet = datagram(at("10.0.1.2:53"), at("10.0.1.3:4096"), b"abc");
         assert_eq!(packet[20..28], [0, 53, 16, 0, 0, 11, 0x15, 0x3c]);
-        // Summed with its own checksum, a sound packet gives zero.
+        // A valid packet, including its checksum, sums to zero.
         assert_eq!(checksum(17 + 11, &packet[12..]), 0);
         assert_eq!(sent(&packet), Some((at("10.0.1.2:53"), at("10.0.1.3:4096"), &b"abc"[..])));
         for length in 0..packet.len() {
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_make_the_packet_again() {
+    fn fragments_reassemble_to_the_packet() {
         for size in [1, FRAGMENT_BYTES - 8, FRAGMENT_BYTES, 5_000, 65_000] {
             let packet = datagram(at("10.0.1.2:53"), at("10.0.1.3:4096"), &vec![7; size]);
             let all = fragments(&packet, 0);
@@ -228,9 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn the_first_packet_of_a_connection_is_repeated_or_refused() {
+    fn syn_is_rebuilt_or_reset() {
         let mut syn = head(TCP, [10, 0, 1, 2].into(), [10, 0, 9, 9].into());
-        // Ports 4096 and 80, number 7, one option of four bytes, and early data.
+        // Ports 4096 and 80, sequence number 7, a four-byte option and early data.
         syn.extend([
             16,
             0,
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_is_answered_and_nothing_else_is() {
+    fn only_echo_requests_are_answered() {
         let mut ping = head(ICMP, [10, 0, 1, 2].into(), [10, 0, 9, 9].into());
         ping.extend([ECHO_REQUEST, 0, 0, 0, 1, 2, 0, 1, 42]);
         let ping = seal(ping);

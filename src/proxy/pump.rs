@@ -1,9 +1,8 @@
-//! Moves bytes one way through a flow: by copying while little passes, by splicing when much does.
+//! Forwards one direction of a flow, by copying for small transfers and by splicing for bulk ones.
 //!
-//! Edge-triggered: a source is read until the kernel has said, by a short read or by EAGAIN, that
-//! nothing is left; a sink that is full is left alone until an event says otherwise. A flow that
-//! passes small answers holds no buffer and no pipe: both are taken from a pool for as long as a
-//! slow sink holds up bytes.
+//! Events are edge-triggered: a source is read until a short read or `EAGAIN`, and a full sink is
+//! left alone until its next event. A flow only borrows a buffer or pipe from a pool while a slow
+//! sink holds up data.
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
@@ -13,30 +12,30 @@ use nix::libc;
 use nix::sys::socket::{MsgFlags, recv, send};
 use nix::unistd::pipe2;
 
-/// Read at once while copying.
+/// Read size when copying.
 pub(super) const COPY_BYTES: usize = 32 * 1024;
 
-/// Wanted in one pipe, for a connection that has passed less than [`YOUNG_BYTES`] and for others; the kernel may
-/// give less. Measured with 1 MB bodies: the second size takes 1.3 times the processor's time of the first one in new
-/// connections, and 0.8 times in old ones. From 256 KiB on the pages leave the cache before they are sent.
+/// Requested pipe sizes before and after [`YOUNG_BYTES`]; the kernel may grant less. Measured with
+/// 1 MB bodies, the second size takes 1.3 times the CPU time of the first on new connections and
+/// 0.8 times on old ones. From 256 KiB on, pages leave the cache before they are sent.
 const PIPE_BYTES: [usize; 2] = [128 * 1024, 64 * 1024];
 
-/// So much passes one way before a connection's window has grown.
+/// Bytes in one direction after which a connection's window has grown.
 const YOUNG_BYTES: u64 = 1024 * 1024;
 
 /// Pipes in use at once; above it flows are copied.
 pub(super) const PIPES_MAX: usize = 512;
 
-/// Pipes that wait for the next bulk flow.
+/// Maximum pooled idle pipes.
 const PIPES_SPARE: usize = 16;
 
-/// Buffers that wait for the next slow sink.
+/// Maximum pooled idle buffers.
 const KEPT_SPARE: usize = 16;
 
-/// A flow lets the others go on after this many bytes.
+/// A flow yields to other events after this many bytes.
 const TURN_BYTES: usize = 1024 * 1024;
 
-/// Splicing ends when the source has run dry after less than this.
+/// Splicing stops after a burst smaller than this.
 const BULK_BYTES: usize = 16 * 1024;
 
 /// One direction of a flow.
@@ -44,32 +43,31 @@ const BULK_BYTES: usize = 16 * 1024;
 pub(super) struct Half {
     /// The source may hold bytes.
     pub(super) readable: bool,
-    /// The source's end or failure has been announced: a short read is not the last.
+    /// The source has hung up or failed, so keep reading after a short read.
     pub(super) ending: bool,
-    /// The source's whole connection is over: nobody will take what the sink sends back.
+    /// The source's connection is closed in both directions.
     pub(super) dead: bool,
-    /// Urgent data came: a read stops short of it although more is there, and splicing never gets
-    /// past it.
+    /// Urgent data arrived. Reads stop short at the mark, and splicing cannot pass it.
     pub(super) urgent: bool,
-    /// The source has ended.
+    /// The source has reached EOF.
     pub(super) ended: bool,
-    /// The sink has been told so.
+    /// EOF has been propagated to the sink.
     pub(super) shut: bool,
     /// The sink is full.
     pub(super) blocked: bool,
-    /// Much passes: splice.
+    /// Use splice.
     bulk: bool,
-    /// Spliced since the source was last dry.
+    /// Bytes spliced since the source was last empty.
     burst: usize,
     /// Bytes in the pipe.
     piped: usize,
     pipe: Option<Pipe>,
     kept: Option<Kept>,
-    /// Passed since the flow began.
+    /// Total bytes forwarded.
     pub(super) bytes: u64,
 }
 
-/// What is left of a read that the sink did not take.
+/// The part of a read that the sink has not accepted yet.
 #[derive(Debug)]
 struct Kept {
     bytes: Box<[u8]>,
@@ -86,25 +84,25 @@ struct Pipe {
     size: usize,
 }
 
-/// What all flows share.
+/// Buffers and pipes shared by all flows.
 #[derive(Debug)]
 pub(super) struct Tools {
     scratch: Box<[u8]>,
     pipes: [Vec<Pipe>; PIPE_BYTES.len()],
     pipes_out: usize,
     kept: Vec<Box<[u8]>>,
-    /// Times a flow began to be spliced.
+    /// How often a flow switched to splicing.
     pub(super) spliced: u64,
 }
 
-/// How far a direction came.
+/// The outcome of running one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Nothing can be done until an event.
     Wait,
-    /// More could be done; others first.
+    /// More work remains, but the flow must yield.
     Again,
-    /// All has passed and the source has ended.
+    /// All data is forwarded and the source has reached EOF.
     End,
     /// The source failed: its peer reset the connection, or is dead.
     SourceFailed,
@@ -118,8 +116,8 @@ impl Half {
         self.piped > 0 || self.kept.is_some()
     }
 
-    /// Finds out whether the source ends behind what was read. Its failure is told once: the next read would
-    /// take that for an end.
+    /// Peeks for EOF after a read. The kernel reports an error only once, so the caller must handle
+    /// it: the next read would look like EOF.
     pub(super) fn look_ahead(&mut self, source: BorrowedFd<'_>) -> nix::Result<()> {
         match recv(source.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK) {
             Ok(bytes) => self.ended |= bytes == 0,
@@ -129,14 +127,14 @@ impl Half {
         Ok(())
     }
 
-    /// How bytes are sent to the sink. The `last` ones wait for the FIN that follows at once, and share its
-    /// packet; behind those of a dead source none follows.
+    /// The flags for sending to the sink. The `last` bytes are corked to share a packet with the
+    /// FIN, unless the source is dead and no FIN follows.
     pub(super) fn send_flags(&self, last: bool) -> MsgFlags {
         let more = if last && !self.dead { libc::MSG_MORE } else { 0 };
         MsgFlags::MSG_NOSIGNAL | MsgFlags::from_bits_retain(more)
     }
 
-    /// Gives back what it holds.
+    /// Returns the pipe and buffer to the pool.
     pub(super) fn release(&mut self, tools: &mut Tools) {
         if let Some(pipe) = self.pipe.take() {
             tools.give_pipe(pipe, self.piped == 0);
@@ -147,7 +145,7 @@ impl Half {
         }
     }
 
-    /// Moves what can be moved.
+    /// Forwards data until it would block or must yield.
     pub(super) fn pump(
         &mut self,
         tools: &mut Tools,
@@ -200,7 +198,7 @@ impl Half {
         }
     }
 
-    /// Writes what earlier turns left.
+    /// Writes buffered data to the sink.
     fn flush(&mut self, tools: &mut Tools, sink: BorrowedFd<'_>) -> nix::Result<()> {
         while self.piped > 0 {
             let Some(pipe) = &self.pipe else { break };
@@ -270,7 +268,7 @@ impl Half {
         ahead.map(|()| bytes).map_err(|_failed| Moved::Source)
     }
 
-    /// From the source into the empty pipe.
+    /// Splices from the source into the empty pipe.
     fn fill_pipe(&mut self, source: BorrowedFd<'_>) -> Result<usize, Moved> {
         let Some(pipe) = &self.pipe else { return Ok(0) };
         match splice_some(source, &pipe.write, pipe.bytes) {
@@ -284,10 +282,10 @@ impl Half {
                 self.burst = self.burst.saturating_add(bytes);
                 Ok(bytes)
             }
-            // The pipe is empty, so it is the source that has nothing.
+            // The pipe is empty, so the source must have no data.
             Err(Errno::EAGAIN) => {
                 self.readable = false;
-                // An event without bytes says nothing about what passes.
+                // An event without data says nothing about the burst size.
                 self.bulk = self.burst == 0 || self.burst >= BULK_BYTES;
                 self.burst = 0;
                 Ok(0)
@@ -362,7 +360,7 @@ impl Tools {
 }
 
 impl Pipe {
-    /// `None` when the kernel has none to give: the flow is copied then.
+    /// `None` if the kernel cannot create a pipe. The flow then falls back to copying.
     fn open(size: usize) -> Option<Self> {
         let (read, write) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC).ok()?;
         let wanted = libc::c_int::try_from(PIPE_BYTES[size]).unwrap_or(libc::c_int::MAX);
@@ -393,13 +391,13 @@ mod tests {
         bytes
     }
 
-    /// An end may be announced and not come, as after two tasks were dialled.
+    /// A signalled EOF may be spurious, for example after a hedged dial.
     #[test]
-    fn only_bytes_that_a_fin_follows_wait_for_it() {
+    fn data_is_corked_only_before_a_fin() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         for (ends, dead, waits) in [(true, false, true), (false, false, false), (true, true, false)]
         {
-            // The kernel sends them by itself where this thread stands still for 200 ms.
+            // Retry, because the kernel uncorks by itself if this thread stalls for 200 ms.
             let waited = (0..3).any(|_| {
                 let sink = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
                 let (source, task) = socket::pair().unwrap();

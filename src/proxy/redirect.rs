@@ -1,11 +1,11 @@
-//! What tasks send to each other and to their resolver, as far as it does not go straight through the
-//! kernel: the packet rules (`host::net`) hand it over with the address that was meant.
+//! Handles task traffic that the netfilter rules (`host::net`) redirect to the proxy: DNS, and
+//! cluster traffic that the kernel does not route directly.
 //!
-//! A connection is accepted at any address (TPROXY), and its socket says at which. Datagrams carry
-//! theirs beside them and are answered by packets of our own, so that no port of the host is needed.
-//! What begins is told by log groups, with the packet itself: the first packet of a connection, with which
-//! [`crate::proxy::calls`] goes on, and by another one datagrams until one was answered, and pings. The rules vouch for
-//! the source of each packet; here it is asked whether its task is on a network with what it wants to reach.
+//! TCP is accepted with TPROXY, so the socket's local address is the original destination. UDP
+//! carries it in a control message and is answered with raw packets, which need no host port.
+//! Netfilter log groups deliver initial packets: one for SYNs (see [`crate::proxy::calls`]), and
+//! one for pings and for datagrams of flows without a response yet. The rules validate source
+//! addresses; this module checks that the sender shares a network with the destination.
 
 use std::io::IoSliceMut;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -31,24 +31,23 @@ use crate::proxy::socket as sockets;
 use crate::proxy::tag::Tag;
 use crate::proxy::target::Target;
 
-/// What is taken before others go on.
+/// Packets or connections handled before yielding to other events.
 const TURN_MAX: usize = 64;
 
-/// The longest packet there is.
 const PACKET_BYTES_MAX: usize = 65_536;
 
-/// What an event of this part is about.
+/// Identifies one of the redirect sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
     Streams,
     Datagrams,
-    /// First packets of connections.
+    /// TCP SYNs.
     Calls,
-    /// Datagrams that were not answered yet, and pings.
+    /// Datagrams of flows without a response yet, and pings.
     Begun,
 }
 
-/// The sockets at which redirected packets arrive, and the one by which answers leave.
+/// The sockets that receive redirected packets and send responses.
 #[derive(Debug, Default)]
 pub(super) struct Redirect {
     names: Option<Names>,
@@ -57,35 +56,35 @@ pub(super) struct Redirect {
     calls: Option<OwnedFd>,
     begun: Option<OwnedFd>,
     answers: Option<OwnedFd>,
-    /// For packets that go on into this host.
+    /// Raw socket that reinjects packets into this host.
     inward: Option<OwnedFd>,
-    /// Tells the fragments of one packet from those of the next.
+    /// The IP identification for fragmented packets.
     packet_id: u16,
-    /// Why the last try to open them failed.
+    /// Why the last attempt to open the sockets failed.
     fault: Option<Errno>,
 }
 
 impl Redirect {
-    /// For the tasks of the daemon with these names.
+    /// `names` holds the daemon's gateway address, packet mark and log groups.
     pub(super) fn new(names: Option<Names>) -> Self {
         Self { names, ..Self::default() }
     }
 
-    /// This host as its tasks see it.
+    /// The host's address as seen by its tasks.
     pub(super) fn gateway(&self) -> Ipv4Addr {
         self.names.as_ref().map_or(Ipv4Addr::UNSPECIFIED, |names| names.gateway)
     }
 
-    /// Where its tasks ask for names.
+    /// The address of the tasks' DNS resolver.
     pub(super) fn resolver(&self) -> SocketAddrV4 {
         SocketAddrV4::new(self.gateway(), dns::PORT)
     }
 
-    /// Under which names the sockets travel to the next proxy.
+    /// The keys that identify the sockets in a handover.
     fn keys(&self) -> [ListenKey; 4] {
         let ip = Some(self.gateway().into());
         let key = |port, protocol| ListenKey { ip, port, protocol };
-        // No socket listens at the last ones: they only need a name.
+        // The last two are only identifiers. Nothing listens on those ports.
         [
             key(MESH_PORT, Protocol::Tcp),
             key(MESH_PORT, Protocol::Udp),
@@ -94,7 +93,7 @@ impl Redirect {
         ]
     }
 
-    /// Takes over a socket of the proxy before this one; gives back what is none of these.
+    /// Adopts a socket from the previous proxy. Returns it if it is not a redirect socket.
     pub(super) fn adopt(&mut self, key: ListenKey, socket: OwnedFd) -> Option<OwnedFd> {
         let [streams, datagrams, begun, calls] = self.keys();
         match key {
@@ -108,7 +107,7 @@ impl Redirect {
         None
     }
 
-    /// What the next proxy takes over.
+    /// The sockets to hand to the next proxy.
     pub(super) fn handed(&self) -> impl Iterator<Item = (ListenKey, &OwnedFd)> {
         let sockets = [&self.streams, &self.datagrams, &self.begun, &self.calls];
         self.keys()
@@ -117,7 +116,8 @@ impl Redirect {
             .filter_map(|(key, socket)| Some((key, socket.as_ref()?)))
     }
 
-    /// Whether answers to borrowed addresses come back.
+    /// Whether redirection is set up, so that responses to borrowed client addresses reach the
+    /// proxy.
     pub(super) const fn is_open(&self) -> bool {
         self.answers.is_some()
     }
@@ -127,7 +127,7 @@ impl Redirect {
         self.streams.as_ref()
     }
 
-    /// Opens what is not open yet.
+    /// Opens the missing sockets.
     fn open(&mut self) -> nix::Result<()> {
         let Some(names) = &self.names else { return Ok(()) };
         let at = SocketAddrV4::new(names.gateway, MESH_PORT);
@@ -150,13 +150,12 @@ impl Redirect {
         Ok(())
     }
 
-    /// Sends a datagram from an address that need not be this host's. One that cannot leave is
-    /// dropped, as on any way.
+    /// Sends a datagram from any source address. Drops it on an error.
     pub(super) fn send(&mut self, from: SocketAddrV4, to: SocketAddrV4, data: &[u8]) {
         self.send_packet(*to.ip(), &packet::datagram(from, to, data));
     }
 
-    /// Sends the first packet of a connection on into this host, where it is accepted.
+    /// Reinjects a held SYN, so that the proxy accepts the connection.
     pub(super) fn let_in(&self, packet: &[u8]) {
         let (Some(call), Some(again)) = (packet::call(packet), packet::call_again(packet)) else {
             return;
@@ -168,19 +167,19 @@ impl Redirect {
         }
     }
 
-    /// Resets the connection that this packet would begin.
+    /// Answers a SYN with a reset.
     pub(super) fn reset(&mut self, packet: &[u8]) {
         if let (Some(call), Some(reset)) = (packet::call(packet), packet::call_refused(packet)) {
             self.send_packet(*call.from.ip(), &reset);
         }
     }
 
-    /// A descriptor that stands where a client's will be.
+    /// A placeholder descriptor for a client that is not accepted yet.
     pub(super) fn placeholder(&self) -> Option<OwnedFd> {
         self.answers.as_ref()?.try_clone().ok()
     }
 
-    /// Tells a task that nobody takes datagrams there.
+    /// Sends ICMP port unreachable to a task.
     pub(super) fn refuse(&mut self, from: SocketAddrV4, to: SocketAddrV4) {
         self.send_packet(*from.ip(), &packet::unreachable(from, to));
     }
@@ -202,8 +201,8 @@ impl Redirect {
 }
 
 impl Engine {
-    /// Opens the sockets that are not open, of this proxy or the one before it. Without them published
-    /// ports go on, and each new table is a new try: a program of the host may have held the port.
+    /// Opens the missing redirect sockets and registers all with epoll. After a failure, published
+    /// ports still work. Each new table retries, since a host program may have released the port.
     pub(super) fn open_redirect(&mut self) {
         if self.redirect.is_open() || self.draining {
             return;
@@ -224,14 +223,14 @@ impl Engine {
             let Some(socket) = socket else { continue };
             let flags = if way == Way::Streams { self.listens(true) } else { EpollFlags::EPOLLIN };
             match self.epoll.add(socket, EpollEvent::new(flags, Tag::Redirect(way).into())) {
-                // Of an earlier try.
+                // Already registered by an earlier attempt.
                 Ok(()) | Err(Errno::EEXIST) => {}
                 Err(errno) => log::error!("cannot watch what tasks send: {errno}"),
             }
         }
     }
 
-    /// The next proxy goes on with them.
+    /// Closes the receiving sockets. The next proxy has its own copies.
     pub(super) fn close_redirect(&mut self) {
         let Redirect { streams, datagrams, calls, begun, .. } = &mut self.redirect;
         let all = [streams.take(), datagrams.take(), calls.take(), begun.take()];
@@ -263,7 +262,7 @@ impl Engine {
             };
             let fd = client.as_raw_fd();
             let (from, to) = (getpeername::<SockaddrIn>(fd), getsockname::<SockaddrIn>(fd));
-            // It may have gone by now.
+            // The client may have disconnected already.
             let (Ok(from), Ok(to)) = (from, to) else { continue };
             let (from, to) = (SocketAddrV4::from(from), SocketAddrV4::from(to));
             if to == self.redirect.resolver() {
@@ -271,7 +270,7 @@ impl Engine {
                 continue;
             }
             let Some(client) = self.join((from, to), client) else { continue };
-            // The task that had taken its call is gone.
+            // No flow is waiting for this client any more, so start a new one.
             match self.reachable(*from.ip(), to) {
                 Some(target) if !self.has_enough(*from.ip()) => {
                     self.begin(target, client, Some(*from.ip()), None);
@@ -281,7 +280,7 @@ impl Engine {
         }
     }
 
-    /// What a task reaches at an address: only what is on a network with it.
+    /// The target at `to`, if it shares a network with the task at `from`.
     pub(super) fn reachable(&self, from: Ipv4Addr, to: SocketAddrV4) -> Option<Target> {
         let network = dns::network_of(&self.table, *to.ip())?;
         let address = Target::Address { network, address: *to.ip(), port: to.port() };
@@ -314,7 +313,7 @@ impl Engine {
         }
     }
 
-    /// What begins: first packets of connections, or datagrams that were not answered yet and pings.
+    /// Reads initial packets from a log group: SYNs, or new datagrams and pings.
     fn begun(&mut self, way: Way) {
         let mut buffer = vec![0; held::HEARD_BYTES_MAX];
         for _ in 0..TURN_MAX {
@@ -324,7 +323,7 @@ impl Engine {
                 Ok(length) => {
                     held::packets(&buffer[..length]).for_each(|packet| self.begins(packet))
                 }
-                // Some were lost: who sent them repeats them.
+                // Packets were lost; their senders will retransmit.
                 Err(Errno::EINTR | Errno::ENOBUFS) => {}
                 Err(_) => return,
             }
@@ -351,7 +350,7 @@ fn raw() -> nix::Result<OwnedFd> {
     socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Raw)
 }
 
-/// One datagram, where it came from and where it was to go.
+/// Receives one datagram with its source and original destination.
 fn receive(
     socket: &OwnedFd,
     buffer: &mut [u8],

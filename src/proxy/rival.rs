@@ -1,6 +1,6 @@
-//! Two tasks that are dialled for one client: the first answer wins.
+//! Hedged dialling: two tasks are dialled for one client, and the first to accept wins.
 //!
-//! The one that was dialled first is the flow's rival; its socket tells events under the same name.
+//! The earlier dial is the flow's `rival`. Both sockets use the same epoll tag.
 
 use std::os::fd::AsFd;
 
@@ -12,11 +12,11 @@ use crate::proxy::slab::Key;
 use crate::proxy::socket;
 
 impl Engine {
-    /// No answer for a while: another task is dialled too, and the first answer wins.
+    /// Starts a hedged dial to another task after the current one has stalled.
     pub(super) fn dial_beside(&mut self, key: Key) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         if flow.server.is_none() && flow.link.is_none() {
-            // It waits for a connection with the task's node, which does not answer, or for better times.
+            // There is no dial to keep: the flow is waiting for a link, resources or routes.
             flow.stale |= flow.place.is_some();
             self.note_failed_dial(key);
             self.dial(key);
@@ -32,21 +32,21 @@ impl Engine {
         self.dial(key);
     }
 
-    /// The one that was dialled first answers after all.
+    /// Switches to the earlier dial, which has succeeded.
     pub(super) fn prefer_rival(&mut self, key: Key) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         let Some(rival) = flow.rival.take() else { return };
         let (server, link) = (flow.server.take(), flow.link.take());
         let (target, place) = (flow.target, flow.place.replace(rival.place));
         (flow.server, flow.link) = (rival.server, rival.link);
-        // What its socket told meanwhile is not known.
+        // Its socket's events were not tracked meanwhile.
         (flow.down.readable, flow.down.ending) = (true, true);
         if let Some(place) = place {
             self.give_up(target, Dialled { place, server, link }, false);
         }
     }
 
-    /// The one that was dialled first will not answer.
+    /// Abandons the earlier dial as failed.
     pub(super) fn drop_rival(&mut self, key: Key) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         let (target, rival) = (flow.target, flow.rival.take());
@@ -55,7 +55,7 @@ impl Engine {
         }
     }
 
-    /// A socket that was dialled tells something.
+    /// Handles an event on a dialling socket.
     pub(super) fn dial_event(&mut self, key: Key, events: EpollFlags) {
         let Some(flow) = self.flows.get(key) else { return };
         let rival = flow.rival.as_ref().and_then(|rival| rival.server.as_ref());
@@ -68,7 +68,7 @@ impl Engine {
                 self.prefer_rival(key);
                 (true, false)
             }
-            // Which of the two it is about is not told.
+            // The event does not identify the socket, so check both.
             Some(other) => {
                 let server = flow.server.as_ref();
                 let answered = server.and_then(|fd| socket::has_answered(fd.as_fd()));
@@ -102,10 +102,10 @@ mod tests {
     use crate::proxy::flow::{Phase, Side};
     use crate::proxy::target::Target;
 
-    /// How long a task may take before another one is dialled beside it.
+    /// Delay before a hedged dial.
     const LATE_US: u64 = 250_000;
 
-    /// A task that answers as long as it has room for connections.
+    /// A fake task that completes handshakes until its backlog is full.
     struct Task {
         listener: TcpListener,
         _waiting: Vec<TcpStream>,
@@ -116,7 +116,7 @@ mod tests {
             let listener = TcpListener::bind((ip, port)).unwrap();
             let mut waiting = Vec::new();
             if !answers {
-                // The kernel takes one more than it is told, and then says nothing.
+                // The kernel accepts one connection more than the backlog, then drops SYNs.
                 listen(&listener, Backlog::new(0).unwrap()).unwrap();
                 waiting.push(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
             }
@@ -124,7 +124,8 @@ mod tests {
         }
     }
 
-    /// A client that is offered to both tasks, one after the other; its own end, and its flow.
+    /// Starts a flow that has dialled both tasks. Also returns the client's socket and the flow's
+    /// key.
     fn offered(answers: [bool; 2]) -> (Engine, [Task; 2], OwnedFd, Key) {
         let ips = [Ipv4Addr::new(127, 0, 0, 1), Ipv4Addr::new(127, 0, 0, 2)];
         let first = Task::new(ips[0], 0, answers[0]);
@@ -132,7 +133,7 @@ mod tests {
         let tasks = [first, Task::new(ips[1], port, answers[1])];
         let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
         let (network, address) = (NetworkId::new(1), Ipv4Addr::new(10, 0, 0, 9));
-        // Turns begin behind the first one.
+        // Round robin starts at the second backend.
         let backends = [1, 0].map(|at| {
             let task = TaskId::new(at as u128);
             Backend { task, addr: SocketAddr::from((ips[at], 0)), node: None }
@@ -154,9 +155,9 @@ mod tests {
         (engine, tasks, user, key)
     }
 
-    /// The first answer wins, whoever gives it, and the other task is left.
+    /// Either task may win, and the other dial is abandoned.
     #[test]
-    fn of_two_tasks_the_one_that_answers_gets_the_client() {
+    fn first_task_to_accept_gets_the_client() {
         for (answers, winner, next) in [([true, false], 0, 1), ([false, true], 1, 1)] {
             let (mut engine, tasks, user, key) = offered(answers);
             send(user.as_raw_fd(), b"hello", MsgFlags::empty()).unwrap();
@@ -168,7 +169,7 @@ mod tests {
             let mut heard = [0; 5];
             tasks[winner].listener.accept().unwrap().0.read_exact(&mut heard).unwrap();
             assert_eq!(&heard, b"hello");
-            // One that was only slower is not blamed; one that did not answer comes last for a while.
+            // A losing hedge is not penalized, but a stalled first dial is backed off.
             let target = flow.target;
             let picked = engine.pick(target, &[]).map(|picked| picked.task);
             assert_eq!(picked, Some(TaskId::new(next)), "{answers:?}");

@@ -1,19 +1,18 @@
-//! Flows and sessions in one place, found by a key that goes stale with its entry.
+//! A generational slab and an intrusive timer queue for flows and sessions.
 //!
-//! A [`Slab`] never moves an entry and gives its room to the next one; a [`Key`] carries the
-//! generation, so that an event for an entry that has ended finds nothing. A [`Queue`] links
-//! entries of one slab in order of a time that only grows: a timer for any number of entries that
-//! costs no memory and no search. Pure.
+//! A [`Slab`] reuses slots, and a [`Key`] includes a generation, so an event for a removed entry
+//! finds nothing. A [`Queue`] links entries of one slab in deadline order, which gives timers
+//! without allocation or search.
 
 use std::ops::{Index, IndexMut};
 
 /// No entry.
 const NONE: u32 = u32::MAX;
 
-/// When all is idle, room for more entries than this is given back.
+/// An empty slab frees its memory if it has more slots than this.
 const KEPT_ENTRIES: usize = 64;
 
-/// Names one entry for as long as it lives.
+/// Identifies one entry until it is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) index: u32,
@@ -26,7 +25,7 @@ pub(super) struct Slab<T> {
     entries: Vec<Entry<T>>,
     free: u32,
     len: usize,
-    /// Of every entry made from now on, so that room given back and taken again starts afresh.
+    /// Shared by all slots, so that old keys stay stale after the memory is freed.
     generation: u32,
 }
 
@@ -104,7 +103,7 @@ impl<T> Slab<T> {
     }
 }
 
-/// For keys whose entry is known to live.
+/// Panics on a stale key.
 impl<T> Index<Key> for Slab<T> {
     type Output = T;
     fn index(&self, key: Key) -> &T {
@@ -118,13 +117,13 @@ impl<T> IndexMut<Key> for Slab<T> {
     }
 }
 
-/// An entry's place in one queue, kept inside the entry.
+/// An entry's intrusive list node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Links {
     before: u32,
     after: u32,
     own: Key,
-    /// When its turn is, in microseconds.
+    /// The deadline, in microseconds.
     due: u64,
     queued: bool,
 }
@@ -136,12 +135,12 @@ impl Links {
     }
 }
 
-/// What can stand in a queue.
+/// An entry that can be in a [`Queue`].
 pub(super) trait Linked {
     fn links(&mut self) -> &mut Links;
 }
 
-/// Entries in the order in which their turn comes.
+/// An intrusive list of entries in deadline order.
 #[derive(Debug)]
 pub(super) struct Queue {
     first: u32,
@@ -153,7 +152,7 @@ impl Queue {
         Self { first: NONE, last: NONE }
     }
 
-    /// Puts an entry that is in no queue to the end; `due` must not be before that of the last one.
+    /// Appends an entry that is in no queue. `due` must not be before the last entry's deadline.
     pub(super) fn push<T: Linked>(&mut self, slab: &mut Slab<T>, key: Key, due: u64) {
         let last = self.last;
         let Some(value) = slab.get_mut(key) else { return };
@@ -166,7 +165,7 @@ impl Queue {
         self.last = key.index;
     }
 
-    /// Takes an entry out, if it is in; it must be in this queue or in none.
+    /// Unlinks an entry, which must be in this queue or in none.
     pub(super) fn remove<T: Linked>(&mut self, slab: &mut Slab<T>, key: Key) {
         let Some(value) = slab.get_mut(key) else { return };
         let links = *value.links();
@@ -184,17 +183,17 @@ impl Queue {
         }
     }
 
-    /// The first entry and when its turn is.
+    /// The first entry and its deadline.
     pub(super) fn first<T: Linked>(&self, slab: &mut Slab<T>) -> Option<(Key, u64)> {
         let links = *slab.at(self.first)?.links();
         links.queued.then_some((links.own, links.due))
     }
 
-    /// Takes the first entry whose turn has come.
+    /// Pops the first entry if it is due.
     pub(super) fn pop<T: Linked>(&mut self, slab: &mut Slab<T>, now: u64) -> Option<Key> {
         let Some((key, due)) = self.first(slab) else {
-            // Nothing, or what was never taken out of here: the list is lost rather than the
-            // loop that empties it.
+            // The queue is empty, or its head left the slab without being unlinked. Drop the list
+            // rather than let the caller loop forever.
             *self = Self::new();
             return None;
         };
@@ -232,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_given_back_when_all_is_idle_and_old_keys_stay_stale() {
+    fn empty_slab_frees_memory_and_old_keys_stay_stale() {
         let mut slab = Slab::new();
         let keys: Vec<Key> = (0..1_000).map(|n| slab.insert(n)).collect();
         for key in &keys {
@@ -244,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_whose_first_entry_went_without_being_taken_out_ends() {
+    fn queue_recovers_from_a_dangling_head() {
         let mut slab = Slab::new();
         let mut queue = Queue::new();
         let gone = slab.insert(Item(0, Links::new()));

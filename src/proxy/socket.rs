@@ -1,7 +1,6 @@
-//! The sockets of the data plane: how they are opened, dialled and cut.
+//! Non-blocking socket helpers for the proxy.
 //!
-//! Nothing waits here. Options that a listener has are inherited by what it accepts, so a new
-//! client costs no call but the accept.
+//! Accepted sockets inherit their listener's options, so a new client costs only the `accept` call.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::ops::RangeInclusive;
@@ -20,22 +19,22 @@ use crate::model::control::PortFault;
 use crate::model::route::ListenKey;
 use crate::model::service::Protocol;
 
-/// As many clients may wait for their accept as the kernel lets (`net.core.somaxconn`). No number: `nix` refuses
-/// one that is larger than the C library's idea of that, which is 128 in musl.
+/// The kernel's maximum backlog (`net.core.somaxconn`). An explicit number would not work: `nix`
+/// rejects values above the C library's constant, which is 128 in musl.
 const BACKLOG: Backlog = Backlog::MAXALLOWABLE;
 
-/// Ports below those that are published without a number, and that the kernel gives to clients; and how
-/// many are tried for one connection.
+/// Source ports for dialling from a client's address, and the tries per connection. The range lies
+/// below the dynamically published and ephemeral ports.
 const BORROWED_PORTS: RangeInclusive<u16> = 16_384..=*DYNAMIC_PORTS.start() - 1;
 const BORROW_TRIES: usize = 32;
 
-/// A silent peer is asked after this, that often, and is gone when it never answers.
+/// TCP keepalive settings.
 const KEEPALIVE_IDLE_S: u32 = 60;
 const KEEPALIVE_INTERVAL_S: u32 = 15;
 const KEEPALIVE_PROBES: u32 = 4;
 
-/// Opens the socket of a listener. Every address of the host is one IPv6 socket that takes IPv4
-/// too, or an IPv4 socket where the kernel has no IPv6.
+/// Opens a listener's socket. The wildcard address uses one dual-stack socket, or an IPv4 socket if
+/// the kernel lacks IPv6.
 pub(super) fn open(key: &ListenKey) -> Result<OwnedFd, PortFault> {
     let opened = match key.ip {
         Some(ip) => open_at(SocketAddr::new(ip, key.port), key.protocol, true),
@@ -58,8 +57,8 @@ pub(super) fn open(key: &ListenKey) -> Result<OwnedFd, PortFault> {
     })
 }
 
-/// Opens the port where other proxies call, on every address. The proxy that is taken over from and
-/// the new one have it both for a moment.
+/// Opens the tunnel port on all addresses, with `SO_REUSEPORT` because both proxies hold it during
+/// a handover.
 pub(super) fn open_shared(port: u16) -> nix::Result<OwnedFd> {
     let all = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port);
     match listen_shared(all) {
@@ -84,12 +83,12 @@ fn listen_shared(addr: SocketAddr) -> nix::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Who is at the other end.
+/// The peer address.
 pub(super) fn peer(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
     socket_addr(&getpeername::<SockaddrStorage>(fd.as_raw_fd()).ok()?)
 }
 
-/// Its own address.
+/// The local address.
 pub(super) fn own(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
     socket_addr(&getsockname::<SockaddrStorage>(fd.as_raw_fd()).ok()?)
 }
@@ -112,8 +111,7 @@ fn open_at(addr: SocketAddr, protocol: Protocol, only: bool) -> nix::Result<Owne
     }
     match protocol {
         Protocol::Tcp => {
-            // Only against the remains of closed connections: two listeners still exclude
-            // each other.
+            // Only allows binding over `TIME_WAIT` sockets. Two listeners still conflict.
             setsockopt(&fd, sockopt::ReuseAddr, &true)?;
             prepare_stream(fd.as_fd())?;
             keep_alive(fd.as_fd())?;
@@ -132,14 +130,14 @@ fn family_of(addr: SocketAddr) -> AddressFamily {
     if addr.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet }
 }
 
-/// What was written is sent: the peer's own batching has already been decided. Urgent data keeps its
-/// place among the rest.
+/// Disables Nagle's algorithm, since the sender has already batched its data, and keeps urgent data
+/// inline.
 fn prepare_stream(fd: BorrowedFd<'_>) -> nix::Result<()> {
     setsockopt(&fd, sockopt::OobInline, &true)?;
     setsockopt(&fd, sockopt::TcpNoDelay, &true)
 }
 
-/// Finds out when the peer of an idle connection is dead.
+/// Enables TCP keepalive.
 pub(super) fn keep_alive(fd: BorrowedFd<'_>) -> nix::Result<()> {
     setsockopt(&fd, sockopt::KeepAlive, &true)?;
     setsockopt(&fd, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S)?;
@@ -147,15 +145,15 @@ pub(super) fn keep_alive(fd: BorrowedFd<'_>) -> nix::Result<()> {
     setsockopt(&fd, sockopt::TcpKeepCount, &KEEPALIVE_PROBES)
 }
 
-/// One waiting client.
+/// Accepts one connection.
 pub(super) fn accept(listener: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
     let raw = accept4(listener.as_raw_fd(), SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC)?;
-    // SAFETY: the kernel has just made this descriptor and nobody else knows it.
+    // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(raw) })
 }
 
-/// Begins a connection, from `source` where that is told; whether it succeeds is told by the socket
-/// becoming writable.
+/// Starts a connection, from `source` if given. The socket becomes writable when the attempt
+/// completes.
 pub(super) fn dial(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::Result<OwnedFd> {
     let mut tries = 0;
     loop {
@@ -168,7 +166,7 @@ pub(super) fn dial(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::Result<Ow
         }
         match connect(fd.as_raw_fd(), &SockaddrStorage::from(addr)) {
             Ok(()) | Err(Errno::EINPROGRESS) => return Ok(fd),
-            // A connection from that port to this task is there already.
+            // A connection from that port to this task already exists.
             Err(Errno::EADDRNOTAVAIL) if source.is_some() && tries < BORROW_TRIES => tries += 1,
             Err(errno) => return Err(errno),
         }
@@ -183,13 +181,13 @@ pub(super) fn has_answered(fd: BorrowedFd<'_>) -> Option<bool> {
     }
 }
 
-/// Two ends between which datagrams pass; when one is closed the other one is told.
+/// A socket pair that preserves message boundaries and reports when one end closes.
 pub(super) fn pair() -> nix::Result<(OwnedFd, OwnedFd)> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     socketpair(AddressFamily::Unix, SockType::SeqPacket, None, flags)
 }
 
-/// A UDP socket that talks to `addr` only, from `source` where that is told.
+/// A UDP socket connected to `addr`, from `source` if given.
 pub(super) fn dial_datagram(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let fd = socket(family_of(addr), SockType::Datagram, flags, None)?;
@@ -200,8 +198,8 @@ pub(super) fn dial_datagram(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::
     Ok(fd)
 }
 
-/// Binds a socket to a client's own address. The port is one of those that clients do not take by
-/// themselves: the client may talk to the same task without this proxy.
+/// Binds a socket to a client's address. The port is outside the ephemeral range, because the
+/// client may also connect to the same task directly.
 fn borrow(fd: BorrowedFd<'_>, address: Ipv4Addr) -> nix::Result<()> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     setsockopt(&fd, sockopt::IpTransparent, &true)?;
@@ -234,7 +232,7 @@ pub(super) fn unacknowledged(fd: BorrowedFd<'_>) -> usize {
     if done == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
 }
 
-/// A socket that takes what the packet rules hand over, whatever address it was meant for.
+/// Opens a TPROXY socket, which receives redirected traffic for any destination.
 pub(super) fn open_transparent(at: SocketAddrV4, protocol: Protocol) -> nix::Result<OwnedFd> {
     let kind = match protocol {
         Protocol::Tcp => SockType::Stream,

@@ -1,7 +1,7 @@
-//! Whose address a task sees: its gateway's, or the client's own.
+//! Chooses the source address that a task sees: its gateway's or the client's.
 //!
-//! A published port keeps to the gateway unless its service wants otherwise. What tasks send to each
-//! other has the sender's address, as between tasks that the kernel connects straight.
+//! Published ports use the gateway unless the service configures otherwise. Task-to-task traffic
+//! keeps the sender's address, as when the kernel routes it directly.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
@@ -27,7 +27,7 @@ impl Engine {
         self.borrowed(target, client.ip(), task)
     }
 
-    /// Who the client of a flow is, also one that is held back.
+    /// The address of a flow's client, even while its SYN is held.
     pub(super) fn client_address(&self, key: Key) -> Option<SocketAddr> {
         let flow = self.flows.get(key)?;
         if let Some(client) = &flow.datagrams {
@@ -40,7 +40,7 @@ impl Engine {
         }
     }
 
-    /// What the client of a flow connected to.
+    /// The address that a flow's client dialled.
     pub(super) fn asked_address(&self, key: Key) -> Option<SocketAddr> {
         let flow = self.flows.get(key)?;
         let Some(client) = &flow.client else { return self.hop.links.get(flow.link?)?.asked };
@@ -53,8 +53,8 @@ impl Engine {
         Some(asked)
     }
 
-    /// Says to a task of this node who its client is, where its service wants that; false when the task
-    /// did not take it.
+    /// Sends the PROXY header to a local task if its service is configured for one. Returns false
+    /// on failure.
     pub(super) fn introduce(&mut self, key: Key) -> bool {
         let Some(target) = self.flows.get(key).map(|flow| flow.target) else { return false };
         let version = match self.source(target) {
@@ -64,12 +64,12 @@ impl Engine {
         };
         let (from, to) = (self.client_address(key), self.asked_address(key));
         let Some(flow) = self.flows.get(key) else { return false };
-        // The proxy of the task's node does it, and there is none for datagrams.
+        // A remote task gets the header from its own proxy, and UDP has none.
         let Some(server) = flow.server.as_ref().filter(|_| flow.datagrams.is_none()) else {
             return true;
         };
         let (Some(from), Some(to)) = (from, to) else { return false };
-        // It is the first that is written: there is room for it.
+        // This is the first write, so the send buffer has space.
         let header = version(from, to);
         send(server.as_raw_fd(), &header, MsgFlags::MSG_NOSIGNAL) == Ok(header.len())
     }
@@ -109,16 +109,16 @@ impl Engine {
         client: IpAddr,
         task: SocketAddr,
     ) -> Option<Ipv4Addr> {
-        // Without the packet rules no answer would come back.
+        // Without the netfilter rules, responses would not return to the proxy.
         let brought_back = self.source(target) == Source::Client && self.redirect.is_open();
         let client = brought_back.then(|| can_be_borrowed(client)).flatten()?;
         let IpAddr::V4(task) = task.ip().to_canonical() else { return None };
-        // To itself a task would seem to talk with its own voice: it drops that.
+        // A task drops packets whose source is its own address.
         (!self.locals.are_one(client, task)).then_some(client)
     }
 }
 
-/// Tasks have no IPv6, and nobody outside answers to a loopback address.
+/// Tasks have no IPv6, and their responses to a loopback address would not reach the proxy.
 fn can_be_borrowed(client: IpAddr) -> Option<Ipv4Addr> {
     match client.to_canonical() {
         IpAddr::V4(ip) if !ip.is_loopback() && !ip.is_unspecified() => Some(ip),

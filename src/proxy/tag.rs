@@ -1,9 +1,9 @@
-//! What an event is about, in the 64 bits that the kernel gives back.
+//! Packs the source of an event into epoll's 64 bits of user data.
 
 use crate::proxy::redirect::Way;
 use crate::proxy::slab::Key;
 
-/// What an event belongs to.
+/// The socket that an event belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tag {
     Port(Key),
@@ -12,17 +12,17 @@ pub(super) enum Tag {
     Session(Key),
     /// The control socket.
     Control,
-    /// A connection to it.
+    /// A control connection.
     Channel(Key),
-    /// What tasks send to the cluster's own networks.
+    /// A socket for redirected task traffic.
     Redirect(Way),
-    /// A task that asks for a name by TCP.
+    /// A task's DNS connection over TCP.
     DnsCaller(Key),
-    /// A server that was asked for one.
+    /// An upstream DNS query.
     DnsAsk(Key),
-    /// A connection with another proxy.
+    /// A tunnel link.
     Link(Key),
-    /// The port where other proxies call.
+    /// The tunnel listener.
     Hop,
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_survive_the_kernel() {
+    fn tags_round_trip() {
         let key = Key { index: INDEX_MAX, generation: u32::MAX };
         let tags = [
             Tag::Port(key),

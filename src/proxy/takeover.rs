@@ -1,8 +1,8 @@
-//! A new proxy takes the place of a running one: no client is refused meanwhile.
+//! Hands over from a running proxy to a new one without refusing any client.
 //!
-//! The new one asks; the old one sends its table, the lock of the exec root and its listeners'
-//! sockets, and goes on accepting; the new one listens, says so, and the old one stops accepting
-//! and ends with its last connection. When either dies in between, the other one carries on.
+//! On request, the old proxy sends its table, the exec root lock and its listening sockets, and
+//! keeps accepting. Once the new proxy confirms that it is listening, the old one stops accepting
+//! and exits after its last connection. If either dies midway, the other carries on.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -16,17 +16,18 @@ use crate::model::route::{ListenKey, RouteTable};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
 
-/// How long the old proxy waits for the new one to read: nothing else is done meanwhile.
+/// How long the old proxy blocks while the new one reads the handover.
 const HANDING: Duration = Duration::from_secs(2);
 
-/// Proxies that drain and can still be told to end.
+/// Maximum draining proxies whose control connections are handed over, so that they can still be
+/// shut down.
 const PREDECESSORS_MAX: usize = 32;
 
 /// What the old proxy hands over.
 #[derive(Debug)]
 pub(super) struct Inheritance {
     pub(super) channel: Channel,
-    /// To those that drain already.
+    /// Connections to older proxies that are still draining.
     pub(super) predecessors: Vec<Channel>,
     pub(super) lock: OwnedFd,
     pub(super) sockets: BTreeMap<ListenKey, OwnedFd>,
@@ -35,7 +36,7 @@ pub(super) struct Inheritance {
     pub(super) identity: Option<Identity>,
 }
 
-/// Asks the proxy that listens at `path` for all it has.
+/// Requests a handover from the proxy at `path`.
 pub(super) fn ask(path: &Path, build: &str, until: Deadline) -> Result<Inheritance, ControlError> {
     let unexpected = |what: &str| ControlError::Unexpected(what.to_owned());
     let channel = Channel::connect(path)?;
@@ -78,7 +79,7 @@ pub(super) fn ask(path: &Path, build: &str, until: Deadline) -> Result<Inheritan
 }
 
 impl Engine {
-    /// The new proxy: begins with what the old one had.
+    /// In the new proxy: adopts the old one's state.
     pub(super) fn inherit(&mut self, inheritance: Inheritance) -> Channel {
         for (key, socket) in inheritance.sockets {
             if let Some(socket) = self.redirect.adopt(key, socket) {
@@ -96,8 +97,8 @@ impl Engine {
         inheritance.channel
     }
 
-    /// The old proxy: sends all it has, and goes on. To one at a time: each would believe that it is
-    /// the next.
+    /// In the old proxy: sends its state and keeps serving. Only one handover may run at a time, or
+    /// there would be two successors.
     pub(super) fn hand_over(&mut self, key: Key) {
         let being_taken = self.control.channels.iter().any(|(_, talk)| talk.takes_over);
         if self.draining || self.control.lock.is_none() || being_taken {
@@ -120,7 +121,7 @@ impl Engine {
     fn send_all(&self, key: Key) -> Result<(), ControlError> {
         let Some(talk) = self.control.channels.get(key) else { return Err(ControlError::Gone) };
         let Some(lock) = &self.control.lock else { return Err(ControlError::Gone) };
-        // A large table is more than the kernel keeps for who has not read it.
+        // Block, because a large table exceeds the socket buffer.
         let until = Deadline::after(HANDING);
         let send = |message: &Message, beside: &[BorrowedFd<'_>]| {
             talk.channel.send_beside(message, beside, until)
@@ -157,7 +158,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The old proxy: the new one listens.
+    /// In the old proxy: starts draining once the new one is listening.
     pub(super) fn took_over(&mut self, key: Key) {
         if !self.control.channels.get(key).is_some_and(|talk| talk.takes_over) {
             self.refuse(key, Reason::Malformed);

@@ -1,7 +1,7 @@
-//! What a connection is for, and which task takes it.
+//! The target of a connection, and the choice of a task for it.
 //!
-//! Whatever its origin, a flow has a target; the target's tasks take turns by one [`Balance`].
-//! Whether somebody may reach an address is decided before a flow begins, not here.
+//! Each flow has a target, whose tasks share one [`Balance`]. Access control happens before a flow
+//! starts, not here.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,8 +28,8 @@ pub(super) struct Services {
 }
 
 impl Services {
-    /// Takes over the table's services where they differ from `before`; tasks that stay keep their
-    /// counts.
+    /// Applies the services that differ between `before` and `table`. Remaining tasks keep their
+    /// connection counts.
     pub(super) fn update(&mut self, before: &RouteTable, table: &RouteTable) {
         let is_there = |address: &Ipv4Addr| table.overlay(&OverlayKey::Service(*address)).is_some();
         self.by_address.retain(|address, _| is_there(address));
@@ -42,8 +42,8 @@ impl Services {
         }
     }
 
-    /// Whether a client that asked for this address may have the task: a service gives no new ones to
-    /// a task that is out of rotation.
+    /// Whether a client that dialled `asked` may connect to `task`. A service sends no new
+    /// connections to a task that is out of rotation.
     pub(super) fn permits(&self, asked: Option<SocketAddr>, task: TaskId) -> bool {
         let Some(SocketAddr::V4(asked)) = asked else { return true };
         self.by_address.get(asked.ip()).is_none_or(|balance| balance.lists(task))
@@ -51,8 +51,7 @@ impl Services {
 }
 
 impl Engine {
-    /// The next task for a client of `target` that has been offered to `tried` already; a
-    /// connection to it is counted.
+    /// Picks a task of `target` that is not in `tried`, and counts a connection to it.
     pub(super) fn pick(&mut self, target: Target, tried: &[Place]) -> Option<Picked> {
         let now = self.now;
         let Target::Address { network, address, port } = target else {
@@ -79,7 +78,7 @@ impl Engine {
         }
     }
 
-    /// Whether a client that was given to this task may stay with it.
+    /// Whether a client assigned to this task may keep using it.
     pub(super) fn is_listed(&mut self, target: Target, place: Place) -> bool {
         match target {
             Target::Address { address, .. } if !self.services.by_address.contains_key(&address) => {
@@ -90,7 +89,7 @@ impl Engine {
         }
     }
 
-    /// Who decides among the target's tasks; nobody does for a task's own address.
+    /// The target's load balancer. A task's own address has none.
     pub(super) fn balance(&mut self, target: Target) -> Option<&mut Balance> {
         match target {
             Target::Listener(_) => self.listener(target).map(|port| &mut port.balance),

@@ -1,4 +1,4 @@
-//! Running runc, and the pipes or the terminal it gives to the container.
+//! Runs runc and sets up the container's pipes or terminal.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -17,14 +17,14 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use super::Args;
 pub(super) use crate::base::shim_wire::PID_FILE;
 
-/// runc's own log in the task's folder: JSON lines, the last error last.
+/// runc's JSON-lines log in the task's directory.
 pub(super) const RUNC_LOG: &str = "runc.log";
 /// Where runc sends the terminal's master.
 pub(super) const CONSOLE_SOCKET: &str = "console.sock";
 /// The container's standard input, if it stays open.
 const STDIN_FIFO: &str = "stdin";
 
-/// How much of runc's log is looked at for the error.
+/// Bytes at the end of runc's log that are searched for an error.
 const LOG_BYTES_MAX: usize = 8 * 1024;
 
 /// The container's ends of its standard streams, until runc has them.
@@ -64,7 +64,7 @@ fn share_terminal(master: &OwnedFd) -> nix::Result<()> {
     fchmod(&peer, Mode::from_bits_truncate(0o622))
 }
 
-/// The socket on which a terminal's master will come.
+/// Binds the socket on which runc sends the terminal's master.
 pub(super) fn console(dir: &Path) -> io::Result<UnixListener> {
     let path = dir.join(CONSOLE_SOCKET);
     match std::fs::remove_file(&path) {
@@ -74,7 +74,7 @@ pub(super) fn console(dir: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-/// The terminal's master, which runc has sent before it ended.
+/// Receives the terminal's master, which runc sent before it exited.
 pub(super) fn receive_master(listener: &UnixListener) -> io::Result<OwnedFd> {
     listener.set_nonblocking(true)?;
     let (stream, _) = listener.accept()?;
@@ -113,7 +113,7 @@ pub(super) fn create(args: &Args, ends: Ends) -> io::Result<Pid> {
         Ends::Pipes { stdout, stderr } => {
             runc.stdout(stdout).stderr(stderr);
             if args.open_stdin {
-                // The container's end counts as a writer, so a read never reaches the end.
+                // The container's end counts as a writer, so a read never returns EOF.
                 runc.stdin(output_fifo(&args.dir.join(STDIN_FIFO))?.1);
             }
         }
@@ -152,18 +152,18 @@ pub(super) fn read_pid(dir: &Path) -> Option<Pid> {
     text.trim().parse().ok().filter(|pid| *pid > 1).map(Pid::from_raw)
 }
 
-/// What runc said went wrong.
+/// Builds an error message from runc's log.
 pub(super) fn runc_error(dir: &Path, verb: &str) -> String {
     let frame = format!("runc {verb} failed");
     match runc_message(dir) {
-        // Newer ones begin with the same words.
+        // Newer runc versions add this prefix themselves.
         Some(message) if message.starts_with(&format!("{frame}: ")) => message,
         Some(message) => format!("{frame}: {message}"),
         None => format!("{frame} and did not say why"),
     }
 }
 
-/// runc's last message at level `error`, without the frame around it.
+/// The text of runc's last message at level `error`.
 pub(super) fn runc_message(dir: &Path) -> Option<String> {
     let text = std::fs::read(dir.join(RUNC_LOG)).unwrap_or_default();
     let tail = &text[text.len().saturating_sub(LOG_BYTES_MAX)..];
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runcs_words_are_found() {
+    fn json_field_extracts_runc_messages() {
         let line = r#"{"level":"error","msg":"exec: \"nope\": not \u003cfound\u003e","time":"x"}"#;
         assert_eq!(json_field(line, "\"msg\":\"").unwrap(), "exec: \"nope\": not <found>");
         assert_eq!(json_field(r#"{"msg":"cut"#, "\"msg\":\""), None);

@@ -1,6 +1,6 @@
 //! The shim's socket and the daemons connected to it.
 //!
-//! Nothing here waits: a client that does not read its messages is cut off.
+//! Nothing blocks: a client that does not read its messages is disconnected.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::path::Path;
@@ -16,13 +16,13 @@ use crate::base::shim_wire::{PACKET_BYTES_MAX, Reply, Request, State};
 /// Connections at a time; one more is closed at once. A daemon needs two.
 const CLIENTS_MAX: usize = 6;
 
-/// Requests taken from one client before the others have their turn.
+/// Requests read from one client per loop iteration.
 const REQUESTS_MAX: usize = 8;
 
 #[derive(Debug)]
 struct Client {
     fd: OwnedFd,
-    /// It said hello and hears of every change.
+    /// The client has sent `Hello` and receives every state change.
     subscribed: bool,
 }
 
@@ -32,12 +32,12 @@ pub(super) struct Clients {
     listener: OwnedFd,
     clients: Vec<(u32, Client)>,
     next: u32,
-    /// Somebody was connected at some time.
+    /// Whether any client has ever connected.
     pub(super) had_one: bool,
 }
 
 impl Clients {
-    /// Listens at `dir/shim.sock`, which appears only when connections are taken.
+    /// Listens at `dir/shim.sock`. The path appears only once it accepts connections.
     pub(super) fn listen(dir: &Path) -> nix::Result<Self> {
         let dir = nix::fcntl::open(
             dir,
@@ -73,11 +73,11 @@ impl Clients {
         self.clients.is_empty()
     }
 
-    /// Takes new connections.
+    /// Accepts pending connections.
     pub(super) fn accept(&mut self) {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         while let Ok(fd) = accept4(self.listener.as_raw_fd(), flags) {
-            // SAFETY: accept4 just made the descriptor and nothing else owns it.
+            // SAFETY: accept4 just created the descriptor, and nothing else owns it.
             let fd = unsafe { OwnedFd::from_raw_fd(fd) };
             self.had_one = true;
             if self.clients.len() < CLIENTS_MAX {
@@ -87,8 +87,8 @@ impl Clients {
         }
     }
 
-    /// The requests that have come in, each with its client. A client that closed or sent
-    /// nonsense is gone.
+    /// Collects pending requests with their client ids. Drops clients that closed or sent a
+    /// malformed message.
     pub(super) fn requests(&mut self, out: &mut Vec<(u32, Request)>) {
         self.clients.retain_mut(|(id, client)| {
             for _ in 0..REQUESTS_MAX {
@@ -111,20 +111,20 @@ impl Clients {
         });
     }
 
-    /// Answers one client.
+    /// Sends a response to one client.
     pub(super) fn reply(&mut self, to: u32, reply: &Reply) {
         let packet = reply.encode();
         self.clients.retain(|(id, client)| *id != to || deliver(client, packet.as_bytes()));
     }
 
-    /// Tells every subscriber.
+    /// Sends the state to all subscribers.
     pub(super) fn publish(&mut self, state: &State) {
         let packet = Reply::State(*state).encode();
         self.clients.retain(|(_, client)| !client.subscribed || deliver(client, packet.as_bytes()));
     }
 }
 
-/// False when the client must go.
+/// Returns false if the client must be disconnected.
 fn deliver(client: &Client, packet: &[u8]) -> bool {
     send(client.fd.as_raw_fd(), packet, MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT).is_ok()
 }

@@ -1,4 +1,4 @@
-//! The container's life as its shim sees it, and the poll loop.
+//! The shim's poll loop and the container's lifecycle state machine.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,10 +21,10 @@ use crate::base::shim_wire::{
     Exit, KIND_RESIZE, KIND_SIGNAL, KIND_START, OUTPUT_FIFOS, Phase, Reply, Request, State, Text,
 };
 
-/// How long after a failed try the exit record is written again.
+/// Retry interval for writing the exit record.
 const RECORD_RETRY_MS: u16 = 5_000;
 
-/// Processes that ended before runc told which one is the container's.
+/// Maximum exits remembered before the container's pid is known.
 const STRAYS_MAX: usize = 8;
 
 /// One container and everything its shim holds for it.
@@ -32,32 +32,32 @@ pub(super) struct Container {
     args: Args,
     signals: SignalFd,
     clients: Clients,
-    /// Held for its existence only.
+    /// Held only to keep the lock.
     _lock: OwnedFd,
     lease: Option<Lease>,
     streams: Vec<Stream>,
     log: Log,
     phase: Phase,
-    /// runc, while it runs and has not taken too long.
+    /// The running runc process, unless it has timed out.
     runc: Option<Runc>,
-    /// Where the terminal's master comes from, until it is there.
+    /// The console socket, until the terminal's master arrives.
     console: Option<UnixListener>,
     /// The container's first process.
     pid: Option<Pid>,
     started_us: u64,
-    /// The container's end while runc still runs.
+    /// The container's exit, if it happened while runc was still running.
     ended: Option<Exit>,
     exit: Exit,
     record_saved: bool,
     dismissed: bool,
     text: Text,
     strays: Vec<(Pid, End)>,
-    /// Who waits for `runc start`.
+    /// Clients waiting for `runc start`.
     starters: Vec<u32>,
     requests: Vec<(u32, Request)>,
 }
 
-/// A runc that runs, the leader of its process group.
+/// A running runc process, which leads its own process group.
 #[derive(Clone, Copy, Debug)]
 struct Runc {
     pid: Pid,
@@ -134,7 +134,7 @@ impl Container {
         })
     }
 
-    /// Until the container is over and nobody needs the shim any more.
+    /// Runs until the container has exited and no client needs the shim.
     pub(super) fn run(mut self) -> ExitCode {
         while !self.may_leave() {
             self.turn();
@@ -144,15 +144,15 @@ impl Container {
 
     fn may_leave(&self) -> bool {
         match self.phase {
-            // Whoever dismisses it removes the container, and needs no record.
+            // A client that dismisses the shim removes the container and needs no record.
             Phase::Exited => self.dismissed || (self.record_saved && self.clients.none_left()),
-            // Whoever started this shim has yet to connect and read why.
+            // Wait for the daemon to connect and read the error.
             Phase::Failed => self.dismissed || (self.clients.had_one && self.clients.none_left()),
             Phase::Creating | Phase::Created | Phase::Starting | Phase::Running => false,
         }
     }
 
-    /// One turn of the loop: wait, then the streams, the children, the clients.
+    /// One loop iteration: polls, then handles streams, children and clients.
     fn turn(&mut self) {
         if let Some(runc) = self.runc
             && Instant::now() >= runc.until
@@ -160,7 +160,7 @@ impl Container {
             let limit = runc.limit.as_secs();
             return self.abandon_runc(&format!("did not end within {limit} s and was killed"));
         }
-        // While runc creates, its own words are on the streams; they are no part of the log.
+        // During creation the streams carry runc's own output, which must not be logged.
         let listen_to = if self.phase == Phase::Creating { 0 } else { self.streams.len() };
         let streams = self.streams[..listen_to].iter().map(|stream| stream.fd.as_fd());
         let fds = std::iter::once(self.signals.as_fd()).chain(streams).chain(self.clients.fds());
@@ -170,7 +170,7 @@ impl Container {
         let timeout = match self.runc {
             _ if unsaved => PollTimeout::from(RECORD_RETRY_MS),
             Some(runc) => {
-                // Rounded up, or the last millisecond would be a busy one.
+                // Round up to avoid spinning through the last millisecond.
                 let left = runc.until.saturating_duration_since(Instant::now());
                 let left = left + Duration::from_millis(1);
                 PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
@@ -196,7 +196,8 @@ impl Container {
         if ready[0] {
             self.reap();
         }
-        // Who has gone makes room for who comes. The lease is looked at with them.
+        // Serve before accepting, so that closed clients free their slots. The lease timer is among
+        // these descriptors.
         if ready[2 + listen_to..].contains(&true) {
             self.serve();
             self.keep_lease();
@@ -206,9 +207,9 @@ impl Container {
         }
     }
 
-    /// Takes note of every child that ended.
+    /// Reaps all exited children.
     fn reap(&mut self) {
-        // The content does not matter: only ended children make a difference.
+        // Drain the signalfd. Only child exits matter.
         while let Ok(Some(_)) = self.signals.read_signal() {}
         while let Some((pid, end)) = reap::next() {
             if self.runc.is_some_and(|runc| runc.pid == pid) {
@@ -244,8 +245,8 @@ impl Container {
             match child::receive_master(&listener) {
                 Ok(master) => self.streams.push(Stream::new(master, "stdout")),
                 Err(err) => {
-                    // Without its terminal the container is of no use: it ends, and is reaped as
-                    // a stray of the failed phase.
+                    // The container is useless without its terminal. Kill it; the failed phase
+                    // ignores its exit.
                     let killed = self.signal(nix::libc::SIGKILL);
                     debug_assert!(killed.is_ok(), "it is a child that is not reaped");
                     return self.fail(&format!("runc gave no terminal: {err}"));
@@ -261,11 +262,11 @@ impl Container {
         self.strays.clear();
     }
 
-    /// Kills the runc that runs, with what it has started. What it was to do has failed, whether
-    /// the kernel lets go of it or not: it does nothing more.
+    /// Kills runc's process group. Its operation counts as failed at once: even if the kernel
+    /// delays the exit, runc does nothing more.
     fn abandon_runc(&mut self, why: &str) {
         let Some(runc) = self.runc.take() else { return };
-        // It is a child that is not reaped, so the number is its own.
+        // The child is not reaped yet, so its pid cannot have been reused.
         let killed = nix::sys::signal::killpg(runc.pid, nix::sys::signal::Signal::SIGKILL);
         debug_assert!(killed.is_ok(), "{killed:?}");
         match self.phase {
@@ -316,7 +317,7 @@ impl Container {
         let exit = Exit {
             code: end.code(),
             signal: if let End::Killed(signal) = end { signal } else { 0 },
-            // As Docker counts: any of its processes, whatever its own end looks like.
+            // As in Docker, an OOM kill of any process counts, whatever the exit status.
             oom_killed: kills > 0,
             started_us: self.started_us,
             cut_off: self.lease.as_ref().is_some_and(Lease::is_over),
@@ -382,7 +383,7 @@ impl Container {
         self.requests = requests;
     }
 
-    /// Stops the container where the node's lease has run out.
+    /// Stops the container if the node's lease has expired.
     fn keep_lease(&mut self) {
         let Some(lease) = &mut self.lease else { return };
         let done = match self.phase {
@@ -398,7 +399,7 @@ impl Container {
                 return lease.rest();
             }
         };
-        // Where its end is known already there is nobody to be told.
+        // Signalling only fails if the container has already exited.
         debug_assert!(done.is_ok() || self.pid.is_none(), "{done:?}");
     }
 
@@ -427,8 +428,8 @@ impl Container {
         }
     }
 
-    /// Ends runc first, so that it makes and starts nothing more, then the container if there is
-    /// one.
+    /// Kills runc first, so that it cannot create or start anything more, then the container if
+    /// there is one.
     fn kill_all(&mut self) -> nix::Result<()> {
         self.abandon_runc("was killed");
         match self.pid {
@@ -437,7 +438,8 @@ impl Container {
         }
     }
 
-    /// The pid is a child that is not reaped, so it is the container's process and no other.
+    /// Signals the container's first process. It is an unreaped child, so its pid cannot have been
+    /// reused.
     fn signal(&mut self, number: i32) -> nix::Result<()> {
         let pid = self.pid.ok_or(Errno::ESRCH)?;
         // SAFETY: kill has no memory effects; any number is checked by the kernel.

@@ -1,12 +1,12 @@
-//! The process that sits by each process that a user runs in a container: `skep shim exec`.
+//! `skep shim exec`: supervises one process that a user runs in a container.
 //!
-//! It runs `runc exec`, which leaves it the new process as a child, tells the daemon how that ends,
-//! and hangs it up when the daemon's end of the control socket closes: the user is gone, or the
-//! daemon. Once the user has left it running ([`KEEP`]), nothing but its own end or the container's
-//! ends it: the shim has its terminal, too, and reads it when the daemon does not any more.
+//! It runs `runc exec`, inherits the new process as a child and reports its exit to the daemon.
+//! When the control socket closes because the user or the daemon is gone, it hangs up the process.
+//! After the user detaches ([`KEEP`]), the process runs until it or the container exits; the shim
+//! also holds its terminal and drains it once the daemon stops reading.
 //!
-//! Invariant: the process is a child that is not reaped before its end is told, so no signal reaches
-//! another one.
+//! Invariant: the process stays an unreaped child until its exit is reported, so a signal never
+//! reaches another process.
 
 use std::ffi::OsString;
 use std::io::{IoSlice, Read};
@@ -27,15 +27,15 @@ use super::reap::{self, End};
 use super::{Pairs, SetupError, child, number, system};
 use crate::base::exec_words::{FAILED, KEEP, PROCESS, STARTED};
 
-/// Between a process that was hung up and its kill.
+/// Delay between SIGHUP and SIGKILL.
 const HANG_UP: Duration = Duration::from_secs(10);
 
-/// Processes that ended before runc told which one is the user's.
+/// Maximum exits remembered before the process's pid is known.
 const STRAYS_MAX: usize = 8;
 
 /// `skep shim exec KEY VALUE…`; its standard input is the control socket.
 struct Args {
-    /// A folder of its own with `process.json`; taken away when runc is through with it.
+    /// A private directory with `process.json`, removed after runc exits.
     dir: PathBuf,
     runc: PathBuf,
     runc_root: PathBuf,
@@ -49,17 +49,17 @@ struct Args {
 struct Exec {
     args: Args,
     signals: SignalFd,
-    /// The daemon's end is open.
+    /// The daemon's end of the control socket is open.
     heard: bool,
-    /// The user has left it running.
+    /// The user has detached.
     kept: bool,
     console: Option<UnixListener>,
-    /// The process's terminal: when nobody holds it any more, the kernel hangs the process up.
+    /// The terminal's master. When its last holder closes it, the kernel hangs up the process.
     terminal: Option<OwnedFd>,
     runc: Option<Pid>,
     /// The user's process.
     pid: Option<Pid>,
-    /// When what runs is killed.
+    /// The deadline for killing runc or the process.
     until: Option<Instant>,
     strays: Vec<(Pid, End)>,
 }
@@ -86,7 +86,7 @@ pub(super) fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Says what went wrong; that the daemon is gone is no harm.
+/// Reports an error to the daemon, if it is still there.
 fn fail(control: impl AsFd, why: &str) -> ExitCode {
     let text = [&[FAILED], why.as_bytes()].concat();
     match nix::unistd::write(control, &text) {
@@ -116,7 +116,7 @@ fn io(doing: &'static str) -> impl Fn(std::io::Error) -> SetupError {
 impl Exec {
     /// Starts `runc exec` with the streams that come over the socket.
     fn start(args: Args, signals: SignalFd, control: &UnixStream) -> Result<Self, SetupError> {
-        // Short whatever the folder is: a socket's address has room for 107 bytes.
+        // Use relative paths, because a socket address is limited to 107 bytes.
         nix::unistd::chdir(&args.dir).map_err(system("enter its folder"))?;
         let streams = child::receive_fds(control).map_err(io("take the streams"))?;
         let mut runc = Command::new(&args.runc);
@@ -148,7 +148,7 @@ impl Exec {
         })
     }
 
-    /// Waits for the next thing to happen. False when all is over.
+    /// One loop iteration. Returns false when the shim should exit.
     fn turn(&mut self, control: &UnixStream) -> bool {
         let mut polls = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
         if self.heard {
@@ -157,7 +157,7 @@ impl Exec {
             polls.push(PollFd::new(terminal.as_fd(), PollFlags::POLLIN));
         }
         let left = self.until.map(|until| until.saturating_duration_since(Instant::now()));
-        // Rounded up, or the last millisecond would be a busy one.
+        // Round up to avoid spinning through the last millisecond.
         let timeout = left.map_or(PollTimeout::NONE, |left| {
             PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
         });
@@ -196,23 +196,23 @@ impl Exec {
         }
     }
 
-    /// Forgets what the process prints: one that waits for a reader would stand still.
+    /// Discards terminal output, so that the process does not block on it.
     fn drain(&mut self) {
         let mut bytes = [0; 4096];
         let read = self.terminal.as_ref().map(|terminal| nix::unistd::read(terminal, &mut bytes));
         match read {
             Some(Ok(1..) | Err(Errno::EAGAIN | Errno::EINTR)) => {}
-            // Nobody writes there any more.
+            // All writers have closed the terminal.
             Some(Ok(_) | Err(_)) | None => self.terminal = None,
         }
     }
 
-    /// Nobody is there any more for whom the process runs.
+    /// Hangs up the process if the daemon has disconnected and the user has not detached.
     fn hang_up(&mut self) {
         if self.pid.is_some() && !self.heard && !self.kept {
             self.terminal = None;
             self.signal(Signal::SIGHUP);
-            // One that is stopped would not act on it.
+            // A stopped process would not handle SIGHUP.
             self.signal(Signal::SIGCONT);
             self.until = Some(Instant::now() + HANG_UP);
         }
@@ -225,10 +225,9 @@ impl Exec {
         }
     }
 
-    /// Takes note of children that ended. False when the user's process is among them, or could not
-    /// be started.
+    /// Reaps exited children. Returns false if the user's process has exited or failed to start.
     fn reap(&mut self, control: &UnixStream) -> bool {
-        // The content does not matter: only ended children make a difference.
+        // Drain the signalfd. Only child exits matter.
         while let Ok(Some(_)) = self.signals.read_signal() {}
         while let Some((pid, end)) = reap::next() {
             if self.runc == Some(pid) {
@@ -248,14 +247,14 @@ impl Exec {
         }
     }
 
-    /// runc has ended: the process runs, or does not.
+    /// Handles runc's exit. Returns whether the process started.
     fn started(&mut self, well: bool, control: &UnixStream) -> bool {
         self.pid = if well { child::read_pid(Path::new("")) } else { None };
         let why = child::runc_message(Path::new(""));
         let master = self.console.take().map(|listener| child::receive_master(&listener));
-        // It holds the environment, secrets perhaps.
+        // The directory contains the environment, which may include secrets.
         if std::fs::remove_dir_all(&self.args.dir).is_err() {
-            // It goes with the task.
+            // It is removed with the task.
         }
         let why = match (self.pid, master) {
             (None, _) => why.unwrap_or_else(|| "runc did not say why".to_owned()),
@@ -279,10 +278,10 @@ impl Exec {
     }
 }
 
-/// A child that is not reaped, or its group: the number is its own.
+/// Signals the process group of an unreaped child, whose pid cannot have been reused.
 fn send(group: Pid, signal: Signal) {
     if killpg(group, signal).is_err() {
-        // It has just ended.
+        // It has just exited.
     }
 }
 
@@ -295,6 +294,6 @@ fn say_started(control: &UnixStream, with: &[ControlMessage<'_>]) {
         None,
     );
     if sent.is_err() {
-        // The daemon is gone, which the next turn notices.
+        // The daemon is gone, which the next iteration detects.
     }
 }

@@ -1,8 +1,7 @@
-//! The tiny first process of a container that was asked for with `--init`: it starts the real
-//! program, hands signals on and reaps what is left behind. It runs inside the container, from the
-//! binary mounted at `/sbin/docker-init`, and opens nothing.
+//! The minimal PID 1 for containers with `--init`. It starts the real program, forwards signals and
+//! reaps orphans. It runs inside the container as `/sbin/docker-init` and opens no files.
 //!
-//! Signals are numbers here: any may come, and nix has no name for real-time ones.
+//! Signals are plain numbers here, because nix cannot represent real-time signals.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -15,17 +14,18 @@ use nix::unistd::Pid;
 use super::container::errno;
 use super::reap;
 
-/// What a shell returns for a program that is not there, and for one that may not be run.
+/// The shell's exit codes for "not found" and "not executable".
 const NOT_FOUND: u8 = 127;
 const NOT_ALLOWED: u8 = 126;
 
-/// Signals of this process's own faults stay deadly.
+/// Fault signals stay unblocked, so that they still kill this process.
 const FAULTS: [i32; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT];
 
-/// The kernel's own set of signals, the first in the lowest bit. The C library's leaves some out.
+/// The kernel's signal set, with signal 1 in the lowest bit. The C library's set omits some
+/// signals.
 type Signals = u64;
 
-/// The face `docker-init -- PROGRAM ARGS…`: `args` are the words after the name.
+/// Runs `docker-init -- PROGRAM ARGS…`. `args` excludes the program name.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut words = args.into_iter().skip_while(|word| word == "--");
@@ -42,7 +42,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(err) => {
             let (why, code) = refusal(&program, errno(&err));
             if std::io::stderr().write_all(why.as_bytes()).is_err() {
-                // Nobody reads it; there is the code.
+                // The exit code still reports the failure.
             }
             return ExitCode::from(code);
         }
@@ -60,7 +60,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Why the program does not run, in the words of Docker's init, and the code that says so.
+/// The error message, in the wording of Docker's init, and the exit code for a failed exec.
 fn refusal(program: &OsStr, err: Errno) -> (String, u8) {
     let code = match err {
         Errno::ENOENT => NOT_FOUND,
@@ -71,7 +71,7 @@ fn refusal(program: &OsStr, err: Errno) -> (String, u8) {
 }
 
 fn block(signals: Signals) -> nix::Result<()> {
-    // SAFETY: the kernel reads one set, whose size it is told, and writes nothing.
+    // SAFETY: the kernel reads one set of the given size and writes nothing.
     let done = unsafe {
         libc::syscall(
             libc::SYS_rt_sigprocmask,
@@ -86,7 +86,7 @@ fn block(signals: Signals) -> nix::Result<()> {
 
 /// Waits for the next of these signals, which are blocked.
 fn wait(signals: Signals) -> nix::Result<i32> {
-    // SAFETY: the kernel reads one set, whose size it is told, and writes nothing.
+    // SAFETY: the kernel reads one set of the given size and writes nothing.
     let number = unsafe {
         libc::syscall(
             libc::SYS_rt_sigtimedwait,
@@ -100,13 +100,13 @@ fn wait(signals: Signals) -> nix::Result<i32> {
 }
 
 fn hand_on(child: Pid, signal: i32) {
-    // SAFETY: kill has no memory effects; the child is not reaped, so the number is its own.
+    // SAFETY: kill has no memory effects. The child is not reaped, so its pid is not reused.
     if unsafe { libc::kill(child.as_raw(), signal) } != 0 {
-        // It ended; its SIGCHLD is on the way.
+        // It has exited, and its SIGCHLD is pending.
     }
 }
 
-/// Reaps all that ended. The program's status once it is among them.
+/// Reaps all exited children. Returns the program's exit code if it is among them.
 fn reap_all(child: Pid) -> Option<u8> {
     let ended: Vec<_> = std::iter::from_fn(reap::next).collect();
     ended.into_iter().find(|(pid, _)| *pid == child).map(|(_, end)| end.code())
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_cannot_be_run_is_named() {
+    fn exec_failure_names_the_program() {
         let refusal = |err| refusal("nope".as_ref(), err);
         let words = "exec nope failed: No such file or directory\n".to_owned();
         assert_eq!(refusal(Errno::ENOENT), (words, 127));

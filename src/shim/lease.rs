@@ -1,12 +1,13 @@
-//! The node's lease, for a container that must not run twice: it ends when the managers were not
-//! heard for too long, also where the daemon that would end it is dead or stands still.
+//! Enforces the node's lease for a container that must not run twice. The shim stops it when the
+//! managers have been unreachable for too long, even if the daemon is dead or hung.
 //!
-//! The daemon writes into one file until when the lease runs, each time it heard the leader. A shim
-//! reads that when the end it knows of has come, and whenever a daemon comes, goes or asks for
-//! something. So no renewal wakes a shim, and a lease without an end sets no timer: before that gets
-//! one, the daemon speaks to all shims.
+//! The daemon writes the expiry to a file whenever it has contact with the leader. A shim reads the
+//! file when the last known expiry arrives, and when a daemon connects, disconnects or sends a
+//! request. Renewals therefore wake no shim. An endless lease sets no timer, so the daemon contacts
+//! all shims before such a lease gets an expiry.
 //!
-//! `CLOCK_BOOTTIME` goes on while the machine sleeps, and so does the managers' patience.
+//! The timer uses `CLOCK_BOOTTIME`, which keeps running during suspend, as the managers' timeout
+//! does.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,20 +21,20 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use super::{SetupError, system};
 use crate::base::shim_wire::{LEASE_BYTES, LEASE_ENDLESS, decode_lease};
 
-/// Reads of a file that is just being written, which takes some nanoseconds.
+/// Retries for a read that races with a write, which takes nanoseconds.
 const READS_MAX: usize = 1_000;
 
-/// What a shim is told of the lease when it starts.
+/// The lease parameters from the shim's arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Terms {
-    /// Where the daemon writes until when it runs.
+    /// The file to which the daemon writes the expiry.
     pub(super) file: PathBuf,
     pub(super) stop_signal: i32,
     /// Between the stop signal and SIGKILL.
     pub(super) grace_us: u64,
 }
 
-/// What is to be done to the container.
+/// The action to take on the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     Nothing,
@@ -41,7 +42,7 @@ pub(super) enum Due {
     Kill,
 }
 
-/// How far the lease has run out for this container. There is no way back.
+/// The lease state for this container. Transitions are irreversible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Course {
     Runs { until: u64 },
@@ -50,7 +51,7 @@ enum Course {
 }
 
 impl Course {
-    /// Goes on to `now`; `until` is what the file says, if it says something.
+    /// Advances to `now`. `until` is the expiry from the file, if it was readable.
     fn go_on(&mut self, now: u64, until: Option<u64>, grace: u64) -> Due {
         let before = *self;
         if let Self::Runs { until: known } = before {
@@ -69,7 +70,7 @@ impl Course {
         }
     }
 
-    /// When to look again though nothing happens.
+    /// The next timer deadline.
     fn next(self) -> Option<u64> {
         match self {
             Self::Runs { until: LEASE_ENDLESS } | Self::Killed => None,
@@ -105,7 +106,7 @@ impl Lease {
         self.timer.as_fd()
     }
 
-    /// It has run out for this container, which was told to stop.
+    /// Whether the lease has expired and the container was signalled.
     pub(super) fn is_over(&self) -> bool {
         !matches!(self.course, Course::Runs { .. })
     }
@@ -115,14 +116,14 @@ impl Lease {
         !self.is_over() && self.read().is_some_and(|until| now_us() < until)
     }
 
-    /// What is to be done to a container that runs. Sets the timer for the next look.
+    /// Returns the action due for a running container, and rearms the timer.
     pub(super) fn look(&mut self) -> Due {
         let due = self.course.go_on(now_us(), self.read(), self.terms.grace_us);
         self.set_timer(self.course.next());
         due
     }
 
-    /// There is no container to be stopped now.
+    /// Disarms the timer while no container is running.
     pub(super) fn rest(&self) {
         self.set_timer(None);
     }
@@ -136,7 +137,7 @@ impl Lease {
 
     fn set_timer(&self, at: Option<u64>) {
         let set = match at {
-            // Zero would be no time at all.
+            // Zero would disarm the timer.
             Some(at) => {
                 let at = TimeSpec::from_duration(Duration::from_micros(at.max(1)));
                 self.timer.set(Expiration::OneShot(at), TimerSetTimeFlags::TFD_TIMER_ABSTIME)
@@ -157,7 +158,7 @@ fn now_us() -> u64 {
 mod tests {
     use super::*;
 
-    /// Looks at these times, when the file says this; what is due, and when the next look is.
+    /// Polls with each pair of time and file content. Returns each action and next deadline.
     fn looks(grace: u64, looks: &[(u64, Option<u64>)]) -> Vec<(Due, Option<u64>)> {
         let mut course = Course::Runs { until: 0 };
         let look =
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_lease_runs_on_and_one_that_is_not_ends_in_order() {
+    fn renewal_extends_the_lease_and_expiry_stops_then_kills() {
         assert_eq!(
             looks(
                 10,
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_lease_needs_no_look_until_it_has_an_end() {
+    fn endless_lease_sets_no_timer() {
         let endless = Some(LEASE_ENDLESS);
         assert_eq!(
             looks(10, &[(1, endless), (u64::MAX - 1, endless), (70, Some(80)), (80, Some(80))]),
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_renews_nothing() {
+    fn unreadable_file_does_not_renew() {
         assert_eq!(
             looks(10, &[(1, Some(50)), (40, None), (50, None)]),
             [(Due::Nothing, Some(50)), (Due::Nothing, Some(50)), (Due::Stop, Some(60))]

@@ -1,10 +1,9 @@
-//! The container's log: what it writes to its standard streams, as rotated files of JSON lines in
-//! Docker's `json-file` format.
+//! Writes the container's output to rotated files in Docker's `json-file` format.
 //!
-//! Invariants: every `write` carries whole entries only, and a write that fails or falls short is
-//! cut off again, so a file holds whole entries whenever the shim lives. What cannot be written is
-//! dropped and counted: nothing here waits for space. Memory is three fixed buffers, whatever the
-//! container prints.
+//! Invariants: every `write` contains only whole entries, and a failed or short write is truncated
+//! away, so files hold whole entries while the shim is alive. Entries that cannot be written are
+//! dropped and counted; nothing waits for disk space. Memory use is three fixed buffers, whatever
+//! the container prints.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -29,7 +28,7 @@ const READS_MAX: usize = 4;
 /// The rotated file and the counters.
 #[derive(Debug)]
 pub(super) struct Log {
-    /// None: nothing is kept.
+    /// `None` disables logging.
     path: Option<PathBuf>,
     max_bytes: u64,
     max_files: u32,
@@ -44,7 +43,7 @@ pub(super) struct Log {
     pub(super) dropped: u64,
 }
 
-/// One of the container's standard streams and the line it is in the middle of.
+/// One of the container's output streams and its incomplete line.
 #[derive(Debug)]
 pub(super) struct Stream {
     /// Read end of the pipe, or the terminal's master; does not block.
@@ -122,7 +121,7 @@ impl Log {
             let mut file = OpenOptions::new().append(true).create(true).open(path)?;
             self.size = file.metadata()?.len();
             if self.size > 0 {
-                // A power cut may have left half an entry: the next one begins on its own line.
+                // A power cut may have left half an entry, so start on a new line.
                 self.size += end_line(path, &mut file)?;
             }
             self.file = Some(file);
@@ -131,8 +130,8 @@ impl Log {
         file.write_all(&self.out)
     }
 
-    /// `log` becomes `log.1`, `log.1` becomes `log.2`; the oldest goes. With one file only, it
-    /// starts again from nothing.
+    /// Renames `log` to `log.1`, `log.1` to `log.2` and so on, dropping the oldest. With only one
+    /// file, truncates it.
     fn rotate(&mut self) {
         let Some(path) = &self.path else { return };
         let numbered = |n: u32| {
@@ -158,7 +157,7 @@ impl Log {
     }
 }
 
-/// Ends a torn last line. Returns how many bytes that took.
+/// Terminates an incomplete last line. Returns the bytes written.
 fn end_line(path: &std::path::Path, file: &mut File) -> io::Result<u64> {
     use std::os::unix::fs::FileExt;
     let reader = File::open(path)?;
@@ -172,12 +171,12 @@ fn end_line(path: &std::path::Path, file: &mut File) -> io::Result<u64> {
     Ok(1)
 }
 
-/// What became of a stream after it was read.
+/// The state of a stream after a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pumped {
     /// There may be more later.
     Open,
-    /// Nobody can write to it any more.
+    /// All writers have closed it.
     Closed,
 }
 
@@ -186,7 +185,7 @@ impl Stream {
         Self { fd, name, line: vec![0; LINE_BYTES_MAX], fill: 0 }
     }
 
-    /// Reads what is there, at most a few buffers full, into the log.
+    /// Reads up to a few buffers of available output into the log.
     pub(super) fn pump(&mut self, log: &mut Log, now_ns: u64) -> Pumped {
         let stamp = Stamp::new(now_ns);
         let mut result = Pumped::Open;
@@ -200,7 +199,7 @@ impl Stream {
                 }
                 Err(nix::errno::Errno::EAGAIN) => {}
                 Err(nix::errno::Errno::EINTR) => continue,
-                // A terminal whose last user has gone reads as EIO.
+                // A terminal returns EIO after its last user closes it.
                 Err(_) => result = Pumped::Closed,
             }
             break;
@@ -212,12 +211,12 @@ impl Stream {
         result
     }
 
-    /// Reads all that is left after the container's end.
+    /// Reads the remaining output after the container has exited.
     pub(super) fn drain(&mut self, log: &mut Log, now_ns: u64) {
         let mut left = nix::libc::c_int::MAX;
-        // A descriptor that got out of the container may feed the pipe for ever: stop at what was
-        // in it when the container ended.
-        // SAFETY: FIONREAD writes one int, to which the pointer points; the descriptor is open.
+        // A descriptor that escaped the container could feed the pipe forever, so stop at what the
+        // pipe held at exit.
+        // SAFETY: FIONREAD writes one int through the pointer, and the descriptor is open.
         if unsafe { nix::libc::ioctl(self.fd.as_raw_fd(), nix::libc::FIONREAD, &raw mut left) } < 0
         {
             left = 0;
@@ -233,8 +232,8 @@ impl Stream {
         log.flush();
     }
 
-    /// Turns the whole lines of the buffer into entries, and a full buffer without an end of line
-    /// into a part of one.
+    /// Logs the complete lines in the buffer. A full buffer without a newline becomes a partial
+    /// entry.
     fn split(&mut self, log: &mut Log, stamp: &Stamp) {
         let mut start = 0;
         while let Some(len) = self.line[start..self.fill].iter().position(|b| *b == b'\n') {
@@ -257,7 +256,7 @@ impl Stream {
     }
 }
 
-/// Where to cut a full buffer so that no character is torn.
+/// Where to split a full buffer without splitting a UTF-8 character.
 fn char_cut(line: &[u8]) -> usize {
     let tail = line.len().saturating_sub(3);
     match line[tail..].iter().rposition(|b| *b & 0xc0 != 0x80) {
@@ -329,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_are_dockers() {
+    fn escaping_matches_docker() {
         assert_eq!(escaped("plain é".as_bytes()), "plain é");
         assert_eq!(escaped(b"<a&\"b\\>\t\r"), r#"\u003ca\u0026\"b\\\u003e\u0009\r"#);
         assert_eq!(escaped(b"\xff\x00"), r"\ufffd\u0000");
@@ -344,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn characters_are_not_torn() {
+    fn long_lines_split_on_character_boundaries() {
         let mut line = vec![b'x'; LINE_BYTES_MAX];
         assert_eq!(char_cut(&line), LINE_BYTES_MAX);
         let len = line.len();

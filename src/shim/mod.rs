@@ -1,17 +1,17 @@
-//! The process that sits by each container: `skep shim`.
+//! `skep shim`: the process that supervises one container.
 //!
 //! It becomes the subreaper, runs `runc create` and `runc start`, holds the container's standard
-//! streams, reaps it, writes the log and the exit record, and outlives the daemon. It is one poll
-//! loop without threads. It decides nothing: restarts, time limits and removal are the daemon's.
-//! Only a container that must not run twice it stops by itself, when the node's lease runs out
-//! (`lease.rs`): the daemon may be dead, or stand still.
+//! streams, reaps it, writes the log and the exit record, and outlives the daemon. It is a
+//! single-threaded poll loop. Restarts, timeouts and removal are the daemon's decisions. The
+//! exception is a container that must not run twice: the shim stops it when the node's lease
+//! expires (`lease.rs`), because the daemon may be dead or hung.
 //!
 //! Invariants:
-//! - The lock that came in as standard input is held until the shim ends, so whoever can take it
-//!   knows that there is no shim.
+//! - The shim holds the lock passed as standard input until it exits, so acquiring the lock proves
+//!   that no shim is running.
 //! - The container's first process is the shim's child until it is reaped, so a signal never
 //!   reaches another process.
-//! - After the container's end the shim stays until its exit record is durable.
+//! - After the container exits, the shim stays until the exit record is durable.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -43,12 +43,12 @@ mod record;
 /// The soft limit of open files that containers get, as in `skep.service`.
 const FILES_SOFT: u64 = 1024;
 
-/// What a shim is started with: `skep shim KEY VALUE KEY VALUE…`. Its standard input is the lock,
-/// its standard output is told `ready` or what went wrong.
+/// The arguments of `skep shim KEY VALUE KEY VALUE…`. Standard input is the lock. The shim writes
+/// `ready` or an error to standard output.
 #[derive(Debug)]
 struct Args {
     task: TaskId,
-    /// The task's folder below the exec root: bundle, socket, runc's own log.
+    /// The task's directory under the exec root, with the bundle, socket and runc's log.
     dir: PathBuf,
     runc: PathBuf,
     runc_root: PathBuf,
@@ -64,14 +64,14 @@ struct Args {
     open_stdin: bool,
     /// The cgroup whose processes are killed when the first process exits.
     kill_cgroup: Option<PathBuf>,
-    /// None for a container that runs whether its node is heard of or not.
+    /// `None` if the container keeps running while its node is disconnected.
     lease: Option<lease::Terms>,
     /// How long `runc create` and `runc start` may take.
     create_limit: Duration,
     start_limit: Duration,
 }
 
-/// What keeps a shim from starting. The daemon shows it to the user.
+/// A shim startup error. The daemon shows it to the user.
 #[derive(Debug, thiserror::Error)]
 enum SetupError {
     #[error("cannot start the shim: bad argument {0:?}")]
@@ -82,7 +82,7 @@ enum SetupError {
     System { doing: &'static str, source: nix::errno::Errno },
 }
 
-/// The face `skep shim`: `args` are the words after it.
+/// Runs the `skep shim` subcommand with the arguments after it.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
@@ -99,18 +99,18 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Sets the limit of open files back from what the daemon raised its own to: containers inherit
-/// this one, and programs are written for it. They may raise it as far as the daemon could.
+/// Lowers the soft limit of open files, which the daemon raised, to the usual value that programs
+/// in containers expect. The hard limit stays the daemon's.
 fn lower_files() -> nix::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, FILES_SOFT.min(hard), hard)
 }
 
-/// Says `text` to whoever started the shim; that it is gone is no harm.
+/// Writes `text` to the process that started the shim, if it is still there.
 fn tell(text: &str) {
     let mut out = std::io::stdout().lock();
     if out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err() {
-        // Nobody listens: the daemon ended, and its successor asks over the socket.
+        // The daemon has exited. Its successor queries the socket instead.
     }
 }
 
@@ -118,12 +118,12 @@ fn system(doing: &'static str) -> impl Fn(nix::errno::Errno) -> SetupError {
     move |source| SetupError::System { doing, source }
 }
 
-/// Leaves the daemon's session and process tree, and gives the signals to the loop. None in the first
-/// of the two processes, whose work is done when the second runs.
+/// Daemonizes and returns a signalfd for the loop. Returns `None` in the parent process, which
+/// should exit.
 fn leave_daemon() -> Result<Option<SignalFd>, SetupError> {
     lower_files().map_err(system("set the limit of open files"))?;
     close_inherited().map_err(system("close inherited descriptors"))?;
-    // SAFETY: there is one thread, so the child may go on as the parent would have.
+    // SAFETY: the process is single-threaded, so the child can continue normally.
     match unsafe { nix::unistd::fork() }.map_err(system("fork"))? {
         nix::unistd::ForkResult::Parent { .. } => return Ok(None),
         nix::unistd::ForkResult::Child => {}
@@ -133,7 +133,7 @@ fn leave_daemon() -> Result<Option<SignalFd>, SetupError> {
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     nix::sys::prctl::set_child_subreaper(true).map_err(system("become subreaper"))?;
     if let Err(err) = std::fs::write("/proc/self/oom_score_adj", "-999") {
-        // Only less safe, and not allowed in every sandbox.
+        // Best effort: some sandboxes forbid this.
         drop(err);
     }
     reset_signals();
@@ -146,7 +146,7 @@ fn open_null() -> Result<OwnedFd, SetupError> {
     null.map_err(system("open /dev/null"))
 }
 
-/// Opens what the loop needs.
+/// Parses the arguments, daemonizes and starts creating the container.
 fn set_up(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<Option<container::Container>, SetupError> {
@@ -162,7 +162,7 @@ fn set_up(
     Ok(Some(container))
 }
 
-/// Closes what a careless caller left open beyond the standard streams.
+/// Closes inherited descriptors other than the standard streams.
 fn close_inherited() -> nix::Result<()> {
     // SAFETY: nothing of this process has opened a descriptor yet, so none in use is closed.
     let done = unsafe { nix::libc::syscall(nix::libc::SYS_close_range, 3, u32::MAX, 0) };
@@ -173,8 +173,8 @@ fn close_inherited() -> nix::Result<()> {
     }
 }
 
-/// Child ends come as reads; what would end or stop the shim is ignored, since it must see its
-/// container's end.
+/// Routes SIGCHLD to a signalfd. Also blocks signals that would terminate or stop the shim, since
+/// it must observe the container's exit.
 fn block_signals() -> nix::Result<SignalFd> {
     let mut mask = SigSet::empty();
     for signal in [
@@ -194,7 +194,7 @@ fn block_signals() -> nix::Result<SignalFd> {
     SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
 }
 
-/// Makes what `command` runs begin with no signal blocked: children inherit the mask.
+/// Clears the signal mask for `command`, which would otherwise inherit it.
 fn unblock_signals(command: &mut Command) {
     let unblock = || {
         let none = SigSet::empty();
@@ -204,12 +204,12 @@ fn unblock_signals(command: &mut Command) {
     unsafe { command.pre_exec(unblock) };
 }
 
-/// Gives every signal its default effect again: what the daemon was started with ignored (by
-/// `nohup`, say) would be ignored in every container.
+/// Resets every signal to its default action. Otherwise signals that the daemon ignores (under
+/// `nohup`, for example) would be ignored in every container.
 fn reset_signals() {
     const LAST: i32 = 64;
-    // The kernel's own structure, all zero: default effect, no flags, empty mask. The C library
-    // refuses to touch its internal signals, which its posix_spawn leaves ignored.
+    // The kernel's structure, all zero: default action, no flags, empty mask. The C library refuses
+    // to change its internal signals, which its posix_spawn leaves ignored.
     let default = [0u64; 8];
     let mask_bytes: usize = 8;
     for number in 1..=LAST {
@@ -227,7 +227,7 @@ fn reset_signals() {
     }
 }
 
-/// Moves standard input to a descriptor that children do not get.
+/// Moves standard input to a close-on-exec descriptor.
 fn take_stdin(null: &OwnedFd) -> nix::Result<OwnedFd> {
     let taken = std::io::stdin().as_fd().try_clone_to_owned();
     let taken =
@@ -236,7 +236,7 @@ fn take_stdin(null: &OwnedFd) -> nix::Result<OwnedFd> {
     Ok(taken)
 }
 
-/// Arguments in pairs.
+/// Key-value arguments.
 struct Pairs(Vec<(OsString, OsString)>);
 
 impl Pairs {
@@ -295,7 +295,7 @@ fn number<T: FromStr>(value: Option<&OsStr>, key: &'static str) -> Result<T, Set
     parsed.ok_or_else(|| SetupError::Argument(value.to_owned()))
 }
 
-/// The path of `name` in the folder `dir`, in a form short enough for a socket address.
+/// The path of `name` in `dir`, in a form short enough for a socket address.
 fn short_path(dir: &OwnedFd, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())
 }
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments() {
+    fn arguments_are_parsed_and_validated() {
         let all = "task 0000000000000000000000001 dir /d runc /r runc-root /rr record /x \
                    log-max-bytes 5 log-max-files 2 tty 1 create-seconds 9 start-seconds 8";
         let args = parse(words(all)).unwrap();

@@ -1,21 +1,21 @@
-//! Children that have ended. nix has no name for real-time signals, and loses a child that one of them
-//! has ended; here a signal is its number.
+//! Reaps exited children. It uses libc and plain signal numbers, because nix cannot represent
+//! real-time signals and loses a child that one of them killed.
 
 use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::Pid;
 
-/// How a child ended.
+/// How a child exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// By itself, with this status.
+    /// Exited normally with this status.
     Exited(u8),
-    /// By this signal.
+    /// Killed by this signal.
     Killed(u8),
 }
 
 impl End {
-    /// From what the kernel says. None of one that has only stopped.
+    /// Decodes a wait status. `None` if the child has only stopped.
     fn of(status: i32) -> Option<Self> {
         let byte = |number: i32| u8::try_from(number).unwrap_or(u8::MAX);
         if libc::WIFEXITED(status) {
@@ -25,7 +25,7 @@ impl End {
         }
     }
 
-    /// Its status, or 128 + the signal, as a shell has it.
+    /// The exit status, or 128 + the signal number, as in a shell.
     pub(super) const fn code(self) -> u8 {
         match self {
             Self::Exited(status) => status,
@@ -34,7 +34,7 @@ impl End {
     }
 }
 
-/// Reaps the next child that has ended. None when there is none.
+/// Reaps one exited child, if there is any.
 pub(super) fn next() -> Option<(Pid, End)> {
     loop {
         let mut status = 0;
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_by_any_signal() {
+    fn wait_status_decodes_any_signal() {
         let end = |script: &str| {
             let status = Command::new("sh").args(["-c", script]).status().unwrap();
             End::of(status.into_raw()).unwrap()

@@ -1,4 +1,4 @@
-//! The exit record on disk, and what the memory cgroup says about kills.
+//! Persists the exit record and reads the memory cgroup's OOM kill count.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::base::shim_wire::RECORD_BYTES;
 
-/// Writes `record` so that it is either there whole or not at all, and durable when this returns.
+/// Writes `record` atomically and durably.
 pub(super) fn save(path: &Path, record: &[u8; RECORD_BYTES]) -> io::Result<()> {
     let mut early = path.as_os_str().to_owned();
     early.push(".new");

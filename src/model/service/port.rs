@@ -1,4 +1,4 @@
-//! A published port, and which two are in each other's way.
+//! Published ports and the rules for conflicts between them.
 
 use std::net::IpAddr;
 
@@ -9,34 +9,32 @@ use crate::model::route::Source;
 /// One published port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Port {
-    /// Free text of the API.
+    /// Free-form name from the API.
     pub name: String,
-    /// TCP or UDP.
     pub protocol: Protocol,
-    /// In the container.
+    /// The container port.
     pub target: u16,
-    /// On the node; 0 in a spec lets the allocator pick one from 30000–32767.
+    /// The node port. In a spec, 0 lets the allocator pick one from 30000–32767.
     pub published: u16,
-    /// On every node or on the task's own.
     pub mode: PublishMode,
-    /// Only on this address of the node (Docker's services refuse one).
+    /// Restricts the port to this node address (Docker's services reject one).
     pub host_ip: Option<IpAddr>,
-    /// Only on the addresses of this link of the node, whatever they are; empty is every link. Never
+    /// Restricts the port to the addresses of this interface; empty means all. Mutually exclusive
     /// with `host_ip`.
     pub interface: String,
-    /// Whom the tasks see as their client.
+    /// Which client address the tasks see.
     pub source: Source,
 }
 
 impl Port {
-    /// The one address that it is on; none is every address, and so is 0.0.0.0.
+    /// The address that the port is bound to, or `None` for all addresses (including 0.0.0.0).
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         self.host_ip.filter(|ip| !ip.is_unspecified())
     }
 
-    /// Whether one node cannot have both: they have one number, and not each an address, or a link,
-    /// of its own.
+    /// Whether the ports conflict on one node: same number and protocol, and neither distinct
+    /// addresses nor distinct interfaces.
     #[must_use]
     pub fn collides(&self, other: &Self) -> bool {
         let links = [self, other].map(|port| &port.interface);
@@ -46,8 +44,8 @@ impl Port {
         same && !on_links && !on_addresses
     }
 
-    /// Whether one service can have both. Nodes name a port of the cluster's to each other by its
-    /// number alone, so that it must be one port of the task wherever it is published.
+    /// Whether one service can have both ports. Nodes identify an ingress port to each other by
+    /// number only, so it must have the same target and source wherever it is published.
     #[must_use]
     pub fn agrees(&self, other: &Self) -> bool {
         let key = |port: &Self| (port.published, port.protocol, port.mode);
@@ -62,10 +60,8 @@ impl Port {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum Protocol {
-    /// TCP.
     #[default]
     Tcp,
-    /// UDP.
     Udp,
 }
 

@@ -1,4 +1,4 @@
-//! How an update or a rollback of a service proceeds, and how it goes.
+//! Configuration and status of service updates and rollbacks.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,17 +7,15 @@ use crate::base::time::{Span, Wall};
 /// How an update or a rollback proceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateConfig {
-    /// Slots at once; 0 is all.
+    /// Slots updated at once; 0 means all.
     pub parallelism: u64,
-    /// After each.
+    /// Delay after each update step.
     pub delay: Span,
-    /// What a failure does.
     pub on_failure: FailureAction,
-    /// How long a new task is watched.
+    /// How long a new task is monitored for failure.
     pub monitor: Span,
     /// Tolerated failures in millionths of the slots.
     pub max_failure_ppm: u32,
-    /// Which of old and new goes first.
     pub order: UpdateOrder,
 }
 
@@ -39,9 +37,9 @@ impl Default for UpdateConfig {
 pub enum FailureAction {
     /// Stops and waits for the user.
     Pause,
-    /// Goes on.
+    /// Continues the update.
     Continue,
-    /// Goes back to the previous spec.
+    /// Rolls back to the previous spec.
     Rollback,
 }
 
@@ -54,32 +52,27 @@ pub enum UpdateOrder {
     StartFirst,
 }
 
-/// How an update goes.
+/// Progress of an update.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateStatus {
-    /// Where it is.
     pub state: UpdateState,
-    /// When it began.
     pub started: Option<Wall>,
-    /// When it ended.
     pub completed: Option<Wall>,
-    /// Swarm's words for it.
+    /// Status message in swarm's wording.
     pub message: String,
 }
 
-/// Where an update is.
+/// The phase of an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateState {
     /// Tasks are being replaced.
     Updating,
     /// Stopped after a failure.
     Paused,
-    /// Done.
     Completed,
-    /// Going back.
+    /// A rollback is in progress.
     RollbackStarted,
-    /// Going back stopped after a failure.
+    /// The rollback stopped after a failure.
     RollbackPaused,
-    /// Gone back.
     RollbackCompleted,
 }

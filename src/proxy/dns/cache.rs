@@ -1,36 +1,34 @@
-//! Replies of name servers, kept for a while. Pure; the time comes in.
+//! A cache of upstream DNS replies. The caller supplies the time.
 //!
-//! A reply is found by what was [`Asked`], so that whoever gets it asked for exactly that. At the limit
-//! the one that would end first makes room.
+//! The key is [`Asked`], so a reply is only served for an identical query. When the cache is full,
+//! the entry that expires first is evicted.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use crate::proxy::dns::message;
 
-/// Replies kept.
 const REPLIES_MAX: usize = 256;
 
-/// Longer ones are not kept.
+/// Longer replies are not cached.
 const REPLY_BYTES_MAX: usize = 4_096;
 
-/// No reply is kept for longer than this, whatever it says; one without an answer not even so long,
-/// because somebody may be waiting for the name to appear.
+/// Upper bounds on the TTL. Negative replies expire sooner, because a client may be waiting for the
+/// name to appear.
 const KEPT_S_MAX: u32 = 300;
 const KEPT_EMPTY_S_MAX: u32 = 5;
 
 const SECOND_US: u64 = 1_000_000;
 
-/// What makes two questions the same one.
+/// The cache key of a query.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Asked {
-    /// The servers that the asking task has of its own; none are the host's.
+    /// The task's custom DNS servers; empty means the host's.
     pub(super) servers: Vec<Ipv4Addr>,
-    /// The very bytes of the query but the id.
+    /// The raw query without its id.
     pub(super) query: Vec<u8>,
 }
 
-/// The replies.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     replies: BTreeMap<Asked, Kept>,
@@ -44,7 +42,7 @@ struct Kept {
 }
 
 impl Cache {
-    /// The reply to this query, with its id.
+    /// The cached reply, with its id set to `id` and its TTLs aged.
     pub(super) fn get(&self, asked: &Asked, id: u16, now: u64) -> Option<Vec<u8>> {
         let kept = self.replies.get(asked).filter(|kept| kept.until > now)?;
         let mut reply = kept.reply.clone();
@@ -54,7 +52,7 @@ impl Cache {
         Some(reply)
     }
 
-    /// Keeps a reply for as long as it says.
+    /// Caches a reply for its TTL.
     pub(super) fn put(&mut self, asked: &Asked, reply: &[u8], now: u64) {
         let longest = match message::outcome(reply) {
             0 if message::has_answer(reply) => KEPT_S_MAX,

@@ -1,24 +1,23 @@
-//! DNS messages, as far as a resolver needs them that knows addresses and passes on the rest
-//! (RFC 1035, 6891). Pure.
+//! Minimal DNS message parsing and encoding (RFC 1035, 6891) for a resolver that answers address
+//! queries and forwards the rest.
 //!
-//! Only what is answered here is understood; what is passed on stays the bytes that it was. Names
-//! are read without ever following a pointer, so that no message costs more than its length.
+//! Forwarded messages stay raw bytes. The parser never follows compression pointers, so its cost is
+//! linear in the message length.
 
 use std::net::Ipv4Addr;
 
-/// Bytes of the head of every message.
 const HEAD_BYTES: usize = 12;
 
-/// Bytes of a record of ours without its data.
+/// Size of a generated record without its data.
 const RECORD_BYTES: usize = 12;
 
-/// What a client takes that does not say how much (RFC 1035, section 4.2.1).
+/// UDP size limit for clients without EDNS (RFC 1035, section 4.2.1).
 const PLAIN_BYTES_MAX: usize = 512;
 
-/// What we send and take by UDP at most: it fits into one packet on every link.
+/// Maximum UDP payload. It fits in one packet on every link.
 pub(super) const DATAGRAM_BYTES_MAX: usize = 1_232;
 
-/// Bytes of a name with its lengths.
+/// Maximum encoded name length, including length bytes.
 const NAME_BYTES_MAX: usize = 255;
 
 const IS_ANSWER: u16 = 0x8000;
@@ -27,57 +26,56 @@ const IS_CUT: u16 = 0x0200;
 const WANTS_RECURSION: u16 = 0x0100;
 const HAS_RECURSION: u16 = 0x0080;
 
-/// Kinds of records.
+/// Record types.
 pub(super) const A: u16 = 1;
 pub(super) const PTR: u16 = 12;
 const OPT: u16 = 41;
 pub(super) const ANY: u16 = 255;
 const INTERNET: u16 = 1;
 
-/// How it went.
+/// Response codes.
 pub(super) const MALFORMED: u16 = 1;
 pub(super) const FAILED: u16 = 2;
 pub(super) const NO_SUCH_NAME: u16 = 3;
 const NOT_IMPLEMENTED: u16 = 4;
 const OTHER_EDNS: u16 = 16;
 
-/// What came in.
+/// A parsed client message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Heard<'a> {
-    /// A question.
     Query(Query<'a>),
-    /// Not one that can be answered: the answer that says so.
+    /// An invalid or unsupported query, with the error response.
     Refused(Vec<u8>),
-    /// Nothing that deserves an answer.
+    /// A message to ignore.
     Noise,
 }
 
-/// One question.
+/// A DNS query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Query<'a> {
     pub(super) id: u16,
     flags: u16,
-    /// In lower case, without the last dot; empty when no name of ours can be meant.
+    /// Lower case, without the trailing dot. Empty if it cannot be a cluster name.
     pub(super) name: String,
     pub(super) kind: u16,
-    /// The question as it was asked.
+    /// The raw question section.
     question: &'a [u8],
-    /// What the client takes by UDP, if it says so.
+    /// The client's EDNS UDP payload size.
     room: Option<usize>,
 }
 
-/// What is known of a name.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Addresses(Vec<Ipv4Addr>),
     Pointer(String),
-    /// The name is known and has nothing of this kind.
+    /// The name exists but has no record of this type.
     Nothing,
-    /// This went wrong.
+    /// An error response code.
     Failed(u16),
 }
 
-/// Reads what a client sent.
+/// Parses a client's message.
 pub(super) fn read(packet: &[u8]) -> Heard<'_> {
     let (Some(id), Some(flags)) = (word(packet, 0), word(packet, 2)) else { return Heard::Noise };
     if packet.len() < HEAD_BYTES || flags & IS_ANSWER != 0 {
@@ -124,13 +122,13 @@ pub(super) fn read(packet: &[u8]) -> Heard<'_> {
 }
 
 impl Query<'_> {
-    /// What the client takes by UDP.
+    /// The maximum UDP response size for this client.
     pub(super) fn room(&self) -> usize {
         self.room.unwrap_or(PLAIN_BYTES_MAX).min(DATAGRAM_BYTES_MAX)
     }
 
-    /// The answer in at most `room` bytes. Addresses that do not fit are left out, and the client
-    /// is told to ask by TCP.
+    /// Encodes a response of at most `room` bytes. Omits addresses that do not fit and sets the TC
+    /// flag, so that the client retries over TCP.
     pub(super) fn answer(&self, answer: &Answer, ttl: u32, room: usize) -> Vec<u8> {
         let code = if let Answer::Failed(code) = answer { *code } else { 0 };
         let mut flags =
@@ -161,7 +159,7 @@ impl Query<'_> {
         packet.extend(self.question);
         let kind = if matches!(answer, Answer::Pointer(_)) { PTR } else { A };
         for data in records {
-            // The name is the question's.
+            // 0xc00c is a pointer to the question's name.
             for word in [0xc00c, kind, INTERNET] {
                 packet.extend(word.to_be_bytes());
             }
@@ -180,9 +178,9 @@ impl Query<'_> {
     }
 }
 
-/// Whether `reply` answers the query `asked`, which is told without its id.
+/// Whether `reply` answers the query `asked`, given without its id.
 pub(super) fn is_reply(reply: &[u8], id: u16, asked: &[u8]) -> bool {
-    // The question follows the head, of which `asked` lacks the first two bytes.
+    // The question follows the header, of which `asked` lacks the first two bytes.
     let question = |packet: &[u8]| {
         let end = name_end(packet, HEAD_BYTES)? + 4;
         packet.get(HEAD_BYTES..end).map(<[u8]>::to_ascii_lowercase)
@@ -194,22 +192,22 @@ pub(super) fn is_reply(reply: &[u8], id: u16, asked: &[u8]) -> bool {
         && question(reply) == question(&whole)
 }
 
-/// What a reply says of its outcome: 0 is an answer, 3 says that there is no such name.
+/// The response code: 0 is success, 3 is NXDOMAIN.
 pub(super) fn outcome(reply: &[u8]) -> u16 {
     word(reply, 2).map_or(FAILED, |flags| flags & 0xf)
 }
 
-/// Whether the reply has an answer to the question itself.
+/// Whether the answer section is not empty.
 pub(super) fn has_answer(reply: &[u8]) -> bool {
     word(reply, 6).is_some_and(|answers| answers > 0)
 }
 
-/// Whether a part of the reply was left out.
+/// Whether the reply is truncated.
 pub(super) fn is_cut(reply: &[u8]) -> bool {
     word(reply, 2).is_some_and(|flags| flags & IS_CUT != 0)
 }
 
-/// How many seconds the whole reply holds; `None` when it cannot be kept.
+/// The reply's lowest TTL in seconds; `None` if it cannot be cached.
 pub(super) fn lasting(reply: &[u8]) -> Option<u32> {
     let mut least = None;
     for record in records(reply) {
@@ -221,7 +219,7 @@ pub(super) fn lasting(reply: &[u8]) -> Option<u32> {
     least
 }
 
-/// Makes a reply that was kept for some seconds say so.
+/// Subtracts `seconds` from every TTL.
 pub(super) fn age(reply: &mut [u8], seconds: u32) {
     let at: Vec<(usize, u32)> = records(reply)
         .flatten()
@@ -233,7 +231,7 @@ pub(super) fn age(reply: &mut [u8], seconds: u32) {
     }
 }
 
-/// What is looked at of a record.
+/// The fields of a resource record that the resolver needs.
 struct Record {
     kind: u16,
     class: u16,
@@ -241,7 +239,7 @@ struct Record {
     ttl_at: usize,
 }
 
-/// All records behind the one question; ends with `None` at the first that is cut short.
+/// Iterates over the records after the question. Yields `None` and stops at a truncated record.
 fn records(packet: &[u8]) -> impl Iterator<Item = Option<Record>> {
     let count = (3..6).map(|at| usize::from(word(packet, at * 2).unwrap_or(0))).sum::<usize>();
     let mut at = match word(packet, 4) {
@@ -260,14 +258,14 @@ fn records(packet: &[u8]) -> impl Iterator<Item = Option<Record>> {
                 (end, Record { kind, class, ttl, ttl_at: start + 4 })
             })
         });
-        // After the one that is cut short there is nothing to go on from.
+        // Stop after a truncated record.
         at?;
         at = record.as_ref().map(|(end, _)| *end);
         Some(record.map(|(_, record)| record))
     })
 }
 
-/// Where the name that begins at `at` ends; a pointer ends it.
+/// The end offset of the name at `at`. A pointer terminates a name.
 fn name_end(packet: &[u8], at: usize) -> Option<usize> {
     let mut end = at;
     loop {
@@ -283,8 +281,8 @@ fn name_end(packet: &[u8], at: usize) -> Option<usize> {
     }
 }
 
-/// A name without pointers as text; `None` when there is one. Empty when a label holds what a name
-/// of ours never does.
+/// Decodes a name. Returns `None` if it contains a pointer, and an empty string if a label has
+/// characters that no cluster name has.
 fn name_text(mut wire: &[u8]) -> Option<String> {
     let mut name = String::new();
     while let Some((length, rest)) = wire.split_first() {
@@ -304,7 +302,7 @@ fn name_text(mut wire: &[u8]) -> Option<String> {
     Some(name)
 }
 
-/// A name as it travels. What does not fit there is cut: names of ours do.
+/// Encodes a name. Truncates overlong labels, which cluster names do not have.
 fn wire_name(name: &str) -> Vec<u8> {
     let mut wire = Vec::with_capacity(name.len() + 2);
     for label in name.split('.').map(str::as_bytes).filter(|label| !label.is_empty()) {
@@ -316,7 +314,7 @@ fn wire_name(name: &str) -> Vec<u8> {
     wire
 }
 
-/// The name under which an address is looked up backwards, read back.
+/// Parses the address in an `in-addr.arpa` name.
 pub(super) fn reversed(name: &str) -> Option<Ipv4Addr> {
     let mut octets = [0; 4];
     let mut parts = name.strip_suffix(".in-addr.arpa")?.split('.');

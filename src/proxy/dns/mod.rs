@@ -1,10 +1,10 @@
-//! The resolver that every task asks: names of its own networks from the table, all others from the
-//! host's servers, or from those that its service has chosen.
+//! The embedded DNS resolver for tasks. It answers names on the task's networks from the routing
+//! table, and forwards others to the host's or the service's DNS servers.
 //!
-//! What a task may hear follows from the address that it asks from, which the packet rules vouch for.
-//! A task that has just begun may ask before the table knows it: its question waits for that.
-//! A question that is on its way to a server is not sent twice: so a server that runs in a
-//! task, asks here and is asked by the host waits for itself, once, and no flood begins.
+//! The source address, which the netfilter rules validate, determines which names a task sees. A
+//! query from a new task that is not in the table yet waits until it is. Identical in-flight
+//! queries are merged, so a forwarding loop through a DNS server in a task times out once instead
+//! of flooding.
 
 mod cache;
 mod message;
@@ -32,35 +32,33 @@ use crate::proxy::engine::Engine;
 use crate::proxy::slab::{Key, Linked, Links, Queue, Slab};
 use crate::proxy::tag::Tag;
 
-/// The port of resolvers.
 pub(super) const PORT: u16 = 53;
 
-/// How long an answer of ours may be kept: a task that has moved is found again at once.
+/// TTL of local answers. It is short so that clients find a moved task at once.
 const TTL_S: u32 = 1;
 
-/// Questions of tasks that are not in the table yet; the oldest is forgotten for a further one. A
-/// longer one is not kept.
+/// Limits on the number and size of queued queries from tasks that are not in the table yet. The
+/// oldest is dropped on overflow.
 const EARLY_MAX: usize = 64;
 const EARLY_BYTES_MAX: usize = 512;
 
-/// Connections of tasks that ask by TCP, and those of one task; more are closed at once.
+/// Maximum TCP connections in total and per task. Further ones are closed at once.
 const CALLERS_MAX: usize = 64;
 const CALLERS_OF_ONE_MAX: usize = 16;
 
-/// One that says nothing for this long is closed.
+/// Idle timeout of a TCP connection.
 const CALLER_IDLE_US: u64 = 10_000_000;
 
-/// Answers that one connection has not taken; it is closed at more.
+/// Unsent response bytes above which a connection is closed.
 const CALLER_BYTES_MAX: usize = 256 * 1024;
 
-/// Reads from one connection before others go on.
+/// Reads from one connection before yielding to other events.
 const READS_MAX: usize = 16;
 
-/// What is waited for on a connection.
 const CALLER_EVENTS: EpollFlags =
     EpollFlags::EPOLLIN.union(EpollFlags::EPOLLOUT).union(EpollFlags::EPOLLET);
 
-/// The length in front of each message by TCP.
+/// Size of the length prefix on TCP.
 const LENGTH_BYTES: usize = 2;
 
 /// The resolver's state.
@@ -69,27 +67,27 @@ pub(super) struct Dns {
     cache: Cache,
     servers: Servers,
     asks: Slab<Ask>,
-    /// What is on its way, by TCP or not.
+    /// In-flight upstream queries, keyed by whether they use TCP and by content.
     asked: BTreeMap<(bool, Asked), Key>,
-    /// When the next server is asked.
+    /// Deadlines for trying the next server.
     trying: Queue,
     early: VecDeque<(Asker, Ipv4Addr, Vec<u8>)>,
     callers: Slab<Caller>,
     idle: Queue,
-    /// Turns the addresses of a name, so that clients that take the first one spread.
+    /// Rotates a name's addresses, to spread clients that use the first one.
     turn: usize,
 }
 
-/// Who waits for an answer.
+/// The client that waits for a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asker {
-    /// A datagram came from there to here.
+    /// A UDP client.
     Datagram { from: SocketAddrV4, to: SocketAddrV4 },
-    /// A connection.
+    /// A TCP client.
     Caller(Key),
 }
 
-/// A task that asks by TCP.
+/// A task's TCP connection to the resolver.
 #[derive(Debug)]
 struct Caller {
     socket: OwnedFd,
@@ -121,12 +119,12 @@ impl Dns {
         }
     }
 
-    /// Whether somebody waits for a server's answer.
+    /// Whether any upstream query is in flight.
     pub(super) const fn is_asking(&self) -> bool {
         self.asks.len() > 0
     }
 
-    /// When something is due.
+    /// The earliest timer deadline.
     pub(super) fn next_due(&mut self) -> Option<u64> {
         let ask = self.trying.first(&mut self.asks).map(|(_, due)| due);
         let caller = self.idle.first(&mut self.callers).map(|(_, due)| due);
@@ -135,7 +133,7 @@ impl Dns {
 }
 
 impl Engine {
-    /// A task's question, by UDP.
+    /// Handles a task's UDP query.
     pub(super) fn dns_datagram(&mut self, from: SocketAddrV4, to: SocketAddrV4, packet: &[u8]) {
         self.dns_question(Asker::Datagram { from, to }, *from.ip(), packet);
     }
@@ -154,7 +152,7 @@ impl Engine {
             Heard::Query(query) => query,
         };
         match self.locals.look_up(&self.table, from, &query.name, query.kind) {
-            // As Docker answers on an internal network: a question would be a way out.
+            // Like Docker, fail on internal networks: a forwarded query could leak data.
             None if self.locals.is_shut(&self.table, from) => {
                 let failed = Answer::Failed(message::FAILED);
                 self.dns_reply(asker, &query.answer(&failed, 0, room(asker, &query)));
@@ -173,7 +171,7 @@ impl Engine {
         }
     }
 
-    /// There is a new table: who was not in the old one may be in it.
+    /// Retries queued queries after a table update, which may have added their tasks.
     pub(super) fn dns_ask_again(&mut self) {
         let early = std::mem::take(&mut self.dns.early);
         for (asker, from, packet) in early.into_iter().rev() {
@@ -194,7 +192,7 @@ impl Engine {
         }
     }
 
-    /// A task that asks by TCP was accepted.
+    /// Registers a task's TCP connection.
     pub(super) fn dns_accept(&mut self, socket: OwnedFd, from: Ipv4Addr) {
         let is_own = |caller: &Caller| self.locals.are_one(caller.from, from);
         let own = self.dns.callers.iter().filter(|(_, caller)| is_own(caller)).count();
@@ -213,7 +211,7 @@ impl Engine {
         }
     }
 
-    /// A connection has said something, or takes more.
+    /// Handles a readable or writable TCP connection.
     pub(super) fn dns_caller_event(&mut self, key: Key) {
         self.dns_flush(key);
         let mut buffer = [0; 4_096];
@@ -233,7 +231,7 @@ impl Engine {
                 self.dns_question(Asker::Caller(key), from, &packet);
             }
         }
-        // Look again after the others: an edge-triggered event is told once.
+        // Yield to other events. Rearm, because an edge-triggered event fires only once.
         let mut event = EpollEvent::new(CALLER_EVENTS, Tag::DnsCaller(key).into());
         if let Some(caller) = self.dns.callers.get(key)
             && self.epoll.modify(&caller.socket, &mut event).is_err()
@@ -259,7 +257,7 @@ impl Engine {
         self.dns.callers.remove(key);
     }
 
-    /// Servers that did not answer, connections that say nothing.
+    /// Handles upstream timeouts and closes idle connections.
     pub(super) fn dns_timers(&mut self) {
         while let Some(key) = self.dns.trying.pop(&mut self.dns.asks, self.now) {
             self.dns_try(key);
@@ -270,7 +268,7 @@ impl Engine {
     }
 }
 
-/// What the client takes.
+/// The maximum response size for this client.
 fn room(asker: Asker, query: &Query<'_>) -> usize {
     match asker {
         Asker::Datagram { .. } => query.room(),
@@ -278,7 +276,7 @@ fn room(asker: Asker, query: &Query<'_>) -> usize {
     }
 }
 
-/// Takes the messages that are whole out of what came.
+/// Removes and returns the complete messages in `input`.
 fn whole_messages(input: &mut Vec<u8>) -> Vec<Vec<u8>> {
     let (mut messages, mut used) = (Vec::new(), 0);
     while let Some(message) = whole_message(&input[used..]) {
@@ -289,7 +287,7 @@ fn whole_messages(input: &mut Vec<u8>) -> Vec<Vec<u8>> {
     messages
 }
 
-/// The first message of a stream, if it is whole.
+/// The first message of a stream, if it is complete.
 fn whole_message(input: &[u8]) -> Option<&[u8]> {
     let (length, rest) = input.split_first_chunk::<LENGTH_BYTES>()?;
     rest.get(..usize::from(u16::from_be_bytes(*length)))

@@ -1,4 +1,5 @@
-//! Which servers are asked: the host's own, or those that a service has chosen; and who of them answers.
+//! Selects upstream DNS servers from the host's or a service's list, and remembers which one last
+//! responded.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,30 +9,30 @@ use crate::host::net::NAMESERVERS_DEFAULT;
 
 const PORT: u16 = 53;
 
-/// Servers that are asked in turn, as the C library does.
+/// Maximum servers used from `resolv.conf`, as in the C library.
 const SERVERS_MAX: usize = 3;
 
-/// How long the host's file is believed.
+/// How long the host's `resolv.conf` is cached.
 const FRESH_US: u64 = 5_000_000;
 
-/// Bytes of that file that are looked at.
+/// Maximum bytes read from that file.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Lists of services of which it is known who answers; at the limit all are forgotten. The first one of a
-/// list is asked again after a while: it may know names that the others do not.
+/// The last responder is remembered for this many service server lists; all are cleared at the
+/// limit. It also expires, because a list's first server may know names that the others do not.
 const CHOSEN_MAX: usize = 64;
 const CHOSEN_US: u64 = 30_000_000;
 
-/// All servers.
+/// The upstream server state.
 #[derive(Debug)]
 pub(super) struct Servers {
     file: PathBuf,
-    /// The host's.
+    /// The host's servers.
     pub(super) all: Vec<SocketAddr>,
     read_at: Option<u64>,
-    /// The one that answered last.
+    /// Index of the host's server that responded last.
     first: usize,
-    /// The same for lists that services have chosen, and until when that counts.
+    /// The same index for each service's list, with its expiry.
     chosen: BTreeMap<Vec<Ipv4Addr>, (usize, u64)>,
 }
 
@@ -40,8 +41,8 @@ impl Servers {
         Self { file, all: Vec::new(), read_at: None, first: 0, chosen: BTreeMap::new() }
     }
 
-    /// The server to ask first, or `after` one that failed; of those that a service has chosen, if it has. Of the
-    /// host's, `own` is never one.
+    /// The first server to try, or the next `after` a failed one. Uses `chosen` unless it is empty,
+    /// and otherwise the host's servers except `own`.
     pub(super) fn get(
         &mut self,
         chosen: &[Ipv4Addr],
@@ -72,7 +73,7 @@ impl Servers {
         in_turn(&self.all, self.first, after)
     }
 
-    /// It answered: it is the first of its list to be asked from now on.
+    /// Makes a server that responded the first of its list to be tried.
     pub(super) fn answered(&mut self, chosen: &[Ipv4Addr], server: SocketAddr, now: u64) {
         if chosen.is_empty() {
             self.first = self.all.iter().position(|other| *other == server).unwrap_or(0);
@@ -88,16 +89,17 @@ impl Servers {
     }
 }
 
-/// A question goes round by itself: answers to others move `first` meanwhile.
+/// Each query advances from its own failed server, because other responses may move `first`
+/// meanwhile.
 fn in_turn(all: &[SocketAddr], first: usize, after: Option<SocketAddr>) -> SocketAddr {
     let Some(failed) = all.iter().position(|it| Some(*it) == after) else { return all[first] };
-    // One that is named twice has one turn.
+    // Skip duplicates.
     let next = (failed + 1..all.len()).find(|at| !all[..*at].contains(&all[*at]));
     all[next.unwrap_or(0)]
 }
 
-/// The servers of a `resolv.conf`; Docker's choice where there is none. A host asks servers on its
-/// own loopback too, which tasks cannot.
+/// Parses the servers in a `resolv.conf`, falling back to Docker's defaults. Loopback servers
+/// count, because the proxy queries from the host.
 fn servers(text: &str, own: Ipv4Addr) -> Vec<SocketAddr> {
     let address = |line: &str| {
         let mut words = line.split_whitespace();
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_own_servers_but_never_this_one() {
+    fn host_servers_exclude_this_resolver() {
         let own = Ipv4Addr::new(169, 254, 83, 1);
         let text = "search lan\n# nameserver 192.0.2.9\nnameserver 169.254.83.1\nnameserver junk\n\
                     nameserver 127.0.0.53\nnameserver ::1\nnameserver 192.0.2.1\nnameserver 1.1.1.1\n";
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn of_chosen_servers_the_one_that_answered_is_asked_first() {
+    fn last_responding_custom_server_is_tried_first() {
         let mut servers = Servers::new(PathBuf::new());
         let chosen = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
         let asked = |servers: &mut Servers, after: Option<usize>, now| {

@@ -1,4 +1,4 @@
-//! What one task may ask for, and for how long others wait for it.
+//! Tests the resolver's per-task limits, fairness and forwarding.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
@@ -12,10 +12,10 @@ use crate::model::route::{OverlayRoute, RouteTable, SERVERS};
 use crate::proxy::engine::Limits;
 use crate::proxy::socket;
 
-/// Each is one task's.
+/// The addresses of two tasks.
 const TASKS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2)];
 
-/// The first one's on another network.
+/// The first task's address on another network.
 const ALSO_FIRST: Ipv4Addr = Ipv4Addr::new(10, 0, 1, 1);
 
 /// A resolver for two tasks, whose host has a server that never answers.
@@ -35,13 +35,13 @@ fn engine() -> Engine {
     ));
     std::fs::write(&conf, "nameserver 127.0.0.9").unwrap();
     engine.dns = Dns::new(conf.clone());
-    // It is read once, and not again while no time passes.
+    // Load the file now. It stays cached because the test's clock does not advance.
     engine.dns.servers.get(&[], None, Ipv4Addr::UNSPECIFIED, 0);
     std::fs::remove_file(conf).unwrap();
     engine
 }
 
-/// A question for a name that is not the cluster's.
+/// A query for an external name.
 fn question(number: u8) -> Vec<u8> {
     let head = [0, number, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     [&head[..], &[4, b'h', b'o', b's', b't' + number, 0, 0, 1, 0, 1]].concat()
@@ -53,7 +53,7 @@ fn datagram(from: Ipv4Addr) -> Asker {
 }
 
 #[test]
-fn a_proxy_that_drains_waits_for_the_answers_that_are_awaited() {
+fn draining_waits_for_upstream_queries() {
     let mut engine = engine();
     engine.draining = true;
     assert!(engine.is_over());
@@ -61,7 +61,7 @@ fn a_proxy_that_drains_waits_for_the_answers_that_are_awaited() {
     assert!(!engine.is_over());
 }
 
-/// One connection, and its task's end of it. Each write is one read.
+/// Opens a connection and returns the task's end. Writes are not coalesced.
 fn caller(engine: &mut Engine, from: Ipv4Addr) -> (Key, OwnedFd) {
     let (near, far) = socket::pair().unwrap();
     engine.dns_accept(near, from);
@@ -70,13 +70,13 @@ fn caller(engine: &mut Engine, from: Ipv4Addr) -> (Key, OwnedFd) {
 }
 
 #[test]
-fn a_task_that_says_nothing_at_length_lets_the_others_go_on() {
+fn flooding_connection_yields_to_other_events() {
     let mut engine = engine();
     let (key, task) = caller(&mut engine, TASKS[0]);
     for _ in 0..=READS_MAX {
         assert_eq!(send(task.as_raw_fd(), &[0; 4_096], MsgFlags::empty()), Ok(4_096));
     }
-    // The last one is left for another turn, and told of again.
+    // The last write is left for the next iteration, with a new event.
     let mut events = [EpollEvent::empty(); 2];
     for left in [true, false] {
         assert_eq!(engine.epoll.wait(&mut events, EpollTimeout::ZERO), Ok(1));
@@ -88,7 +88,7 @@ fn a_task_that_says_nothing_at_length_lets_the_others_go_on() {
 }
 
 #[test]
-fn one_task_leaves_room_for_the_questions_of_others() {
+fn connections_and_queries_are_limited_per_task() {
     let mut engine = engine();
     let mut tasks = Vec::new();
     for from in [TASKS[0], TASKS[0], ALSO_FIRST].into_iter().cycle().take(CALLERS_MAX) {
@@ -106,7 +106,7 @@ fn one_task_leaves_room_for_the_questions_of_others() {
 }
 
 #[test]
-fn an_answer_that_came_by_tcp_is_no_datagram_that_is_too_long() {
+fn oversized_cached_reply_is_not_served_over_udp() {
     let mut engine = engine();
     let question = question(0);
     let address = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 7];
@@ -121,9 +121,10 @@ fn an_answer_that_came_by_tcp_is_no_datagram_that_is_too_long() {
     assert!(engine.dns.is_asking());
 }
 
-/// Not even the one that the service has chosen: the packet rules would keep its own tasks from it.
+/// This holds even for a service's custom server, which netfilter would block for the service's own
+/// tasks.
 #[test]
-fn no_task_is_asked_for_one_of_another_network() {
+fn queries_are_not_forwarded_to_tasks_on_other_networks() {
     let mut engine = engine();
     let mut table = engine.table.clone();
     let addresses = [(NetworkId::new(1), TASKS[0], None), (NetworkId::new(2), ALSO_FIRST, None)];
@@ -143,9 +144,9 @@ fn no_task_is_asked_for_one_of_another_network() {
     }
 }
 
-/// A server that a task asks by TCP, because the answer is long. It comes in two pieces.
+/// The reply is long and arrives in two chunks.
 #[test]
-fn who_asks_by_tcp_is_answered_by_a_server_that_is_asked_by_tcp() {
+fn tcp_query_is_forwarded_over_tcp() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut engine = engine();
     engine.dns.servers.all = vec![server.local_addr().unwrap()];
@@ -155,7 +156,7 @@ fn who_asks_by_tcp_is_answered_by_a_server_that_is_asked_by_tcp() {
     let ask = engine.dns.asks.keys()[0];
     let mut events = [EpollEvent::empty()];
     let mut turn = |engine: &mut Engine| {
-        // The task's own connection tells something, too.
+        // Skip events from the task's own connection.
         while Tag::from(events[0].data()) != Tag::DnsAsk(ask) {
             assert_eq!(engine.epoll.wait(&mut events, 60_000u16), Ok(1));
         }

@@ -1,9 +1,8 @@
-//! Questions that servers answer, the host's or those that a task's service has chosen: one socket for
-//! each, so that the kernel draws a port that nobody can guess and passes only what comes from that
-//! server.
+//! Forwards queries to upstream DNS servers. Each query has its own socket, so that the kernel
+//! picks an unpredictable port and accepts packets only from that server.
 //!
-//! A server that does not answer in time, or says that it cannot, is followed by the next one. After
-//! the last, whoever waits hears that it failed, before it gives up itself.
+//! On a timeout or an error response, the resolver tries the next server. After the last try,
+//! clients get a failure before their own timeout.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -21,24 +20,22 @@ use crate::proxy::slab::{Key, Linked, Links};
 use crate::proxy::socket;
 use crate::proxy::tag::Tag;
 
-/// Questions on their way; those beyond fail at once.
+/// Maximum in-flight queries. Further ones fail at once.
 const ASKS_MAX: usize = 256;
 
-/// Those of one task, so that it leaves room for others.
+/// Maximum in-flight queries per task.
 pub(super) const ASKS_OF_ONE_MAX: usize = 64;
 
-/// Who waits for one answer; those beyond ask again.
+/// Maximum clients waiting for one reply. Further ones must retry.
 const WAITERS_MAX: usize = 64;
 
-/// How long a server may take, and how many are tried: less than the five seconds that the C library
-/// waits.
+/// Timeout per server and number of tries. The total is below the C library's five-second timeout.
 const TRY_US: u64 = 1_500_000;
 const TRIES_MAX: usize = 3;
 
-/// No message is longer.
 const REPLY_BYTES_MAX: usize = 65_536;
 
-/// One question on its way.
+/// An in-flight upstream query.
 #[derive(Debug)]
 pub(super) struct Ask {
     asked: Asked,
@@ -50,7 +47,7 @@ pub(super) struct Ask {
     socket: Option<OwnedFd>,
     id: u16,
     tries: usize,
-    /// By TCP: what has come so far, and whether the question has left.
+    /// For TCP: the bytes received so far, and whether the query was sent.
     input: Vec<u8>,
     sent: bool,
     links: Links,
@@ -63,7 +60,7 @@ impl Linked for Ask {
 }
 
 impl Engine {
-    /// Answers from what was kept, or asks the servers.
+    /// Answers from the cache or forwards the query.
     pub(super) fn dns_forward(
         &mut self,
         asker: Asker,
@@ -75,14 +72,14 @@ impl Engine {
         let mut servers = self.locals.servers(&self.table, from);
         servers.retain(|server| *server != self.redirect.gateway());
         let has_chosen = !servers.is_empty();
-        // Tasks of other networks are asked for nobody.
+        // Never forward to cluster network addresses, which may belong to other networks.
         servers.retain(|server| network_of(&self.table, *server).is_none());
         let failed = || query.answer(&Answer::Failed(message::FAILED), 0, query.room());
         if has_chosen && servers.is_empty() {
             return self.dns_reply(asker, &failed());
         }
         let asked = Asked { servers, query: packet[2..].to_vec() };
-        // One that came by TCP may be too long for a datagram.
+        // A reply received over TCP may be too long for UDP.
         if let Some(reply) = self.dns.cache.get(&asked, query.id, self.now)
             && reply.len() <= room(asker, query)
         {
@@ -118,7 +115,7 @@ impl Engine {
         self.dns_try(ask);
     }
 
-    /// Asks the next server; tells that it failed when there is none.
+    /// Tries the next server, or fails the query if no tries are left.
     pub(super) fn dns_try(&mut self, key: Key) {
         self.dns.trying.remove(&mut self.dns.asks, key);
         loop {
@@ -146,7 +143,7 @@ impl Engine {
         }
     }
 
-    /// A server has answered, or cannot be reached.
+    /// Handles an event on an upstream socket.
     pub(in crate::proxy) fn dns_ask_event(&mut self, key: Key) {
         let mut buffer = vec![0; REPLY_BYTES_MAX];
         loop {
@@ -177,7 +174,7 @@ impl Engine {
                 if ask.by_tcp {
                     return self.dns_try(key);
                 }
-                // An answer may follow.
+                // The real reply may still follow.
                 continue;
             }
             let outcome = message::outcome(&reply);
@@ -190,7 +187,7 @@ impl Engine {
         }
     }
 
-    /// Tells all who wait.
+    /// Completes a query and responds to all waiting clients.
     fn dns_end(&mut self, key: Key, reply: Option<Vec<u8>>) {
         self.dns.trying.remove(&mut self.dns.asks, key);
         let Some(ask) = self.dns.asks.remove(key) else { return };
@@ -217,7 +214,7 @@ impl Engine {
     }
 }
 
-/// A socket on which the question has left, or will when the connection stands.
+/// Opens the upstream socket. A UDP query is sent now, a TCP query once connected.
 fn begin(ask: &mut Ask) -> nix::Result<OwnedFd> {
     ask.id = entropy::bytes().map(u16::from_ne_bytes).map_err(|_none| Errno::EAGAIN)?;
     if ask.by_tcp {
@@ -228,7 +225,7 @@ fn begin(ask: &mut Ask) -> nix::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// The query as it travels by TCP.
+/// The query with its TCP length prefix.
 fn framed(ask: &Ask) -> Vec<u8> {
     let query = &ask.asked.query;
     let length = u16::try_from(query.len() + 2).unwrap_or(u16::MAX);

@@ -1,6 +1,4 @@
-//! What a task may hear of the cluster's names: those of the networks that it is on itself.
-//!
-//! Pure. The proxy's table says what there is; this says for whom.
+//! Resolves cluster names from the routing table. A task sees only the names on its own networks.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -14,12 +12,12 @@ use crate::proxy::dns::message::{A, ANY, Answer, PTR, reversed};
 pub(in crate::proxy) struct Locals {
     tasks: BTreeMap<Ipv4Addr, TaskId>,
     networks: BTreeMap<TaskId, Vec<NetworkId>>,
-    /// The name of each address, made when first asked for.
+    /// Reverse lookup names, built on first use.
     names: Option<BTreeMap<Ipv4Addr, String>>,
 }
 
 impl Locals {
-    /// Takes over the table's.
+    /// Rebuilds the index from `table`.
     pub(in crate::proxy) fn update(&mut self, table: &RouteTable) {
         *self = Self::default();
         for route in table.overlays() {
@@ -31,7 +29,7 @@ impl Locals {
         self.networks.values_mut().for_each(|networks| networks.sort_unstable());
     }
 
-    /// The networks of the task with this address; none for one that is not of this node.
+    /// The networks of the task with this address; empty if it is not local.
     pub(in crate::proxy) fn networks(&self, address: Ipv4Addr) -> &[NetworkId] {
         let networks = self.tasks.get(&address).and_then(|task| self.networks.get(task));
         networks.map_or(&[], Vec::as_slice)
@@ -43,7 +41,7 @@ impl Locals {
             || self.tasks.get(&one).is_some_and(|task| self.tasks.get(&other) == Some(task))
     }
 
-    /// Whether the task has no way to the outside, so that names from there would be one.
+    /// Whether the task has no external access, so that its queries must not be forwarded.
     pub(super) fn is_shut(&self, table: &RouteTable, asker: Ipv4Addr) -> bool {
         self.networks(asker).iter().any(|network| {
             let shut = table.overlay(&OverlayKey::Name(*network, SHUT.to_owned()));
@@ -51,7 +49,7 @@ impl Locals {
         })
     }
 
-    /// The servers that the task asks for names from outside; none are its node's.
+    /// The task's custom DNS servers; empty means the node's.
     pub(super) fn servers(&self, table: &RouteTable, asker: Ipv4Addr) -> Vec<Ipv4Addr> {
         let name = format!("{SERVERS}{asker}");
         let own = self.networks(asker).iter();
@@ -63,7 +61,7 @@ impl Locals {
         addresses.take(1).flatten().collect()
     }
 
-    /// What the task hears; `None` when it is not a name of its networks.
+    /// Resolves `name` for the task at `asker`. Returns `None` if the name is not on its networks.
     pub(super) fn look_up(
         &mut self,
         table: &RouteTable,
@@ -91,7 +89,7 @@ impl Locals {
             _ => None,
         };
         let own = self.networks(asker);
-        // As Docker has it, `web.front` is `web` on the network `front`; either name may have dots.
+        // As in Docker, `web.front` is `web` on the network `front`. Either name may contain dots.
         let with_network = |(dot, _): (usize, &str)| {
             let (name, network) = name.split_at(dot);
             own.iter().find_map(|it| find(it, network).and_then(|_| find(it, name)))
@@ -114,8 +112,8 @@ pub(in crate::proxy) fn network_of(table: &RouteTable, address: Ipv4Addr) -> Opt
     }
 }
 
-/// The longest name that stands for an address alone: of a task that is its container's, which
-/// ends in its id.
+/// Maps each address to the longest name that resolves only to it. For a task that is its container
+/// name, which ends in its id.
 fn names(table: &RouteTable) -> BTreeMap<Ipv4Addr, String> {
     let mut names: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
     for route in table.overlays() {
@@ -187,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_hears_the_names_of_its_own_networks() {
+    fn task_resolves_only_names_on_its_networks() {
         let table = table();
         let mut locals = Locals::default();
         locals.update(&table);
@@ -213,7 +211,7 @@ mod tests {
             (front, "db.back.end", A, None),
             (front, "web.front.lan", A, None),
             (ip(BACK, 10), "web", A, on(FRONT, &[2])),
-            // Not of this node, or of nobody: nothing is known for it.
+            // Remote and unknown source addresses resolve nothing.
             (remote, "db", A, None),
             (ip(9, 9), "web", A, None),
             (front, "2.1.0.10.in-addr.arpa", PTR, pointer("web")),

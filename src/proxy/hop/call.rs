@@ -1,7 +1,8 @@
-//! The side that wants streams: links to other proxies, kept warm, and who waits for one.
+//! The client side of the tunnel: a pool of links to each remote proxy, and the queue of flows
+//! waiting for one.
 //!
-//! One link more than there are streams is open to each node that the routes lead to. Who finds none
-//! waits, and takes the first that becomes free or ready; [`shares`] says who lets others go first.
+//! The pool keeps one spare link to each node in the routes. A waiting flow takes the first link
+//! that becomes available, subject to the fairness rule in [`shares`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
@@ -24,32 +25,32 @@ use crate::proxy::socket;
 use crate::proxy::tag::Tag;
 use crate::proxy::target::Target;
 
-/// Links that are being made to one node at once.
+/// Maximum concurrent connection attempts per node.
 const CONNECTING_MAX: usize = 16;
 
-/// Links to one node. Who comes then waits for one to become free, for as long as a dial may take.
+/// Maximum links to one node. Further flows wait for a free link, up to the dial timeout.
 pub(super) const CALLS_MAX: usize = 4_096;
 
-/// So many of those who were held back are looked at when a link is free, and others the next time.
+/// Held-back flows examined each time that a link is free.
 const HELD_BACK_LOOKS: usize = 16;
 
-/// How long a node that cannot be reached is left alone while nobody wants a stream: doubles.
+/// Exponential backoff for reconnecting to an unreachable node while no flow is waiting.
 const RETRY_US_MIN: u64 = 250_000;
 const RETRY_US_MAX: u64 = 30_000_000;
 
-/// A flow that wants a stream. It may have given up since, or have been offered to another task.
+/// A flow queued for a link. It may since have closed or moved on to another task.
 #[derive(Debug)]
 pub(super) struct Waiting {
     flow: Key,
-    /// How many tasks it had tried then.
+    /// The number of tasks that the flow had tried when it was queued.
     tried: usize,
     open: Open,
-    /// Whom the stream is counted for, once that matters.
+    /// The client to count the stream for, if counting is active.
     client: Option<IpAddr>,
 }
 
 impl Waiting {
-    /// The flow, if it still waits for this.
+    /// The flow, if this entry is still current.
     fn flow<'a>(&self, flows: &'a mut Slab<Flow>) -> Option<&'a mut Flow> {
         flows.get_mut(self.flow).filter(|flow| {
             flow.phase == Phase::Dialing
@@ -62,7 +63,7 @@ impl Waiting {
 }
 
 impl Engine {
-    /// Asks for a stream to a task of another node; the answer is [`Engine::open`] or
+    /// Requests a stream to a remote task. The outcome is a call of [`Engine::open`] or
     /// [`Engine::dial_next`].
     pub(in crate::proxy) fn call(&mut self, key: Key, picked: &Picked, node: NodeId) -> bool {
         let Some(flow) = self.flows.get(key) else { return false };
@@ -99,7 +100,7 @@ impl Engine {
         let open = Open { task: picked.task, to, client, asked };
         for queue in [&mut peer.waiting, &mut peer.held_back] {
             if queue.len() > self.flows.len() {
-                // Some have given up: their entries would stay while the node does not answer.
+                // Prune stale entries, which would pile up while the node is unresponsive.
                 queue.retain(|waiting| waiting.flow(&mut self.flows).is_some());
             }
         }
@@ -109,7 +110,7 @@ impl Engine {
         true
     }
 
-    /// Gives free links to flows that wait.
+    /// Assigns idle links to waiting flows.
     fn match_waiting(&mut self, node: NodeId) {
         loop {
             let Some(peer) = self.hop.peers.get_mut(&node) else { return };
@@ -123,7 +124,7 @@ impl Engine {
                     continue;
                 }
                 None => {
-                    // One that may not has others behind it that may.
+                    // A flow over its share must not block those behind it.
                     let looked = peer.held_back.iter().take(HELD_BACK_LOOKS);
                     match looked.into_iter().position(may) {
                         Some(at) => peer.held_back.remove(at),
@@ -146,7 +147,7 @@ impl Engine {
             (link.ended_here, link.ended_there) = (false, false);
             link.datagrams = flow.datagrams.is_some();
             if peer.busy == 0 {
-                // Until now nothing was to be heard.
+                // No traffic was expected until now, so restart the timeout.
                 peer.heard = self.now;
             }
             peer.busy += 1;
@@ -172,7 +173,7 @@ impl Engine {
             if peer.connecting >= wanted.min(CONNECTING_MAX) || peer.calls >= CALLS_MAX {
                 return;
             }
-            // A proxy that drains has given them back with its last link.
+            // A draining proxy freed the buffers with its last link.
             self.hop.tools.prepare();
             let dialled = Tls::call(Arc::clone(&own.client), node).ok().and_then(|tls| {
                 Some(Link::new(
@@ -198,7 +199,7 @@ impl Engine {
         }
     }
 
-    /// Gives up the links that lead to where a node is no more: nobody there would end them.
+    /// Closes the links to a node's old address, where nothing would close them.
     pub(super) fn follow_move(&mut self, node: NodeId) {
         let Some(peer) = self.hop.peers.get_mut(&node) else { return };
         let Some(address) = peer.address else { return };
@@ -215,7 +216,7 @@ impl Engine {
         }
     }
 
-    /// Ends a link without holding that against its node: a new one is made at once.
+    /// Closes a link without backing off from its node, so that it is replaced at once.
     fn retire(&mut self, key: Key) {
         self.hop.prove(key);
         self.lose(key);
@@ -229,7 +230,7 @@ impl Engine {
         }
     }
 
-    /// False when the kernel does not tell its events; the link is gone then.
+    /// Registers a link with epoll. On failure, closes it and returns false.
     pub(super) fn watch_link(&mut self, key: Key) -> bool {
         let flags = EpollFlags::EPOLLIN
             | EpollFlags::EPOLLOUT
@@ -243,7 +244,7 @@ impl Engine {
         watched.is_ok()
     }
 
-    /// A link is free: for the next who waits, or for later.
+    /// Returns a link to the pool and offers it to waiting flows.
     pub(super) fn rest(&mut self, key: Key) {
         let Some(node) = self.hop.links.get(key).and_then(|link| link.node) else { return };
         let Some(peer) = self.hop.peers.get_mut(&node) else { return };
@@ -252,7 +253,7 @@ impl Engine {
         self.match_waiting(node);
     }
 
-    /// The task took the call.
+    /// Handles the remote task accepting a stream.
     pub(super) fn accepted(&mut self, key: Key) {
         let Some(link) = self.hop.links.get_mut(key) else { return };
         link.stage = Stage::Open;
@@ -267,13 +268,13 @@ impl Engine {
         self.open(flow);
     }
 
-    /// It did not.
+    /// Handles the refusal of a stream.
     pub(super) fn refused(&mut self, key: Key, why: Reason) {
         let Some(link) = self.hop.links.get_mut(key) else { return };
         (link.ended_here, link.ended_there) = (true, true);
         let Some(key_of_flow) = link.flow else { return };
         let Some(flow) = self.flows.get_mut(key_of_flow) else { return };
-        // Its routes and these differ: one of them is about to change.
+        // The two nodes' routes differ, so one side is about to be updated.
         flow.stale |= matches!(why, Reason::NoTask | Reason::NotOnNetwork);
         if flow.link == Some(key) {
             self.dial_next(key_of_flow);
@@ -282,7 +283,7 @@ impl Engine {
         }
     }
 
-    /// A link ended while a flow had it.
+    /// Handles the loss of a link that a flow was using.
     pub(super) fn link_lost(&mut self, key: Key, link: Key, stage: Stage) {
         let Some(flow) = self.flows.get_mut(key) else { return };
         if flow.link != Some(link) {
@@ -291,13 +292,13 @@ impl Engine {
         }
         flow.link = None;
         match stage {
-            // It may have been closed before OPEN came there: another one tells.
+            // The link may have closed before OPEN arrived. Retry on another.
             Stage::Opening if flow.client.is_some() => self.dial_again(key),
             _ => self.cut(key),
         }
     }
 
-    /// No link can be made: who waits tries other tasks.
+    /// Handles a failure to connect to `node`. Waiting flows try other tasks.
     pub(super) fn unreachable(&mut self, node: NodeId) {
         let Some(peer) = self.hop.peers.get_mut(&node) else { return };
         if peer.connecting > 0 {
@@ -312,14 +313,14 @@ impl Engine {
         let held_back = std::mem::take(&mut peer.held_back);
         for waiting in std::mem::take(&mut peer.waiting).into_iter().chain(held_back) {
             if let Some(flow) = waiting.flow(&mut self.flows) {
-                // Its proxy may have made room for the next one, or other routes be on their way.
+                // Its proxy may be handing over to a successor, or new routes may arrive.
                 flow.stale = true;
                 self.dial_next(waiting.flow);
             }
         }
     }
 
-    /// Tries those again that could not be reached, so that a link is there before it is needed.
+    /// Reconnects to unreachable nodes, so that a link is ready before it is needed.
     pub(super) fn retry_peers(&mut self) {
         self.hop.retry = None;
         let mut due = Vec::new();
@@ -337,9 +338,9 @@ impl Engine {
         }
     }
 
-    /// Asks silent peers, and cuts the streams of those that do not answer.
+    /// Pings quiet peers and resets the streams of those that time out.
     pub(super) fn watch_peers(&mut self) {
-        // Not even the kernel there has taken OPEN, as when this node's address is another one by now.
+        // OPEN was not even acknowledged by TCP, for example because this node's address changed.
         let now = self.now;
         self.retire_calls(|link| {
             link.stage == Stage::Opening
@@ -353,7 +354,7 @@ impl Engine {
             }
             self.hop.watch = Some(self.now + WATCH_US);
             if peer.idle.is_empty() && (self.draining || peer.calls >= CALLS_MAX) {
-                // Nobody can be asked, so silence says nothing: keepalive finds out.
+                // There is no idle link to ping on, so rely on TCP keepalive.
                 continue;
             }
             let silence = self.now.saturating_sub(peer.heard);

@@ -1,7 +1,7 @@
-//! Links whose two sides do not know yet who the other one is: TCP and TLS in the making.
+//! Tunnel links during their TCP and TLS handshakes.
 //!
-//! Who calls has proved nothing, so whatever he does he keeps out nobody: links from here have a queue of
-//! their own, and among those of others the oldest makes room for a further one.
+//! Unauthenticated peers must not block anyone. Outgoing handshakes have their own queue, and at
+//! the limit a new incoming one evicts the oldest.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -12,19 +12,19 @@ use crate::proxy::engine::Engine;
 use crate::proxy::slab::{Key, Queue, Slab};
 use crate::proxy::socket;
 
-/// The longest that TCP and TLS may take.
+/// Timeout for both handshakes together.
 const GREETING_US: u64 = 3_000_000;
 
-/// Links of others that are in the making.
+/// Maximum incoming handshakes in progress.
 pub(super) const CALLED_MAX: usize = 512;
 
 /// Links from one node; more are closed.
 pub(super) const SERVED_MAX: usize = 4_224;
 
-/// Proxies accepted before others go on.
+/// Connections accepted before yielding to other events.
 const ACCEPTS_MAX: usize = 16;
 
-/// Links in the making, each in the order in which it is given up.
+/// Outgoing and incoming handshakes, ordered by deadline.
 #[derive(Debug)]
 pub(super) struct Greetings {
     calls: Queue,
@@ -37,7 +37,7 @@ impl Greetings {
         Self { calls: Queue::new(), called: Queue::new(), called_count: 0 }
     }
 
-    /// When the first is given up.
+    /// The earliest handshake deadline.
     pub(super) fn next_due(&self, links: &mut Slab<Link>) -> Option<u64> {
         let due = [&self.calls, &self.called].map(|queue| queue.first(links).map(|(_, due)| due));
         due.into_iter().flatten().min()
@@ -64,14 +64,14 @@ impl Greetings {
         }
     }
 
-    /// One that took too long; it is still to be ended.
+    /// Pops a timed-out link. The caller must still close it.
     pub(super) fn late(&mut self, links: &mut Slab<Link>, now: u64) -> Option<Key> {
         self.calls.pop(links, now).or_else(|| self.called.pop(links, now))
     }
 }
 
 impl Engine {
-    /// Takes the connections of other proxies.
+    /// Accepts connections from other proxies.
     pub(in crate::proxy) fn hop_accept(&mut self) {
         for _ in 0..ACCEPTS_MAX {
             let Some(listener) = &self.hop.listener else { return };
@@ -93,12 +93,12 @@ impl Engine {
         }
     }
 
-    /// TLS is through: is it who it should be, and still one of us?
+    /// Completes a handshake: checks that the peer is the expected node and still a cluster member.
     pub(super) fn greeted(&mut self, key: Key) {
         let Some(link) = self.hop.links.get_mut(key) else { return };
         let node = self.hop.identity.as_ref().and_then(|own| own.member(&link.tls));
         let Some(node) = node.filter(|node| link.node.is_none_or(|wanted| wanted == *node)) else {
-            // Whoever calls can do so for ever: that is not worth a line of the few that there are.
+            // Anyone can repeat an incoming attempt, so it must not use up the limited log.
             let level = if link.is_caller() { log::Level::Warn } else { log::Level::Debug };
             log::log!(
                 level,
@@ -125,7 +125,7 @@ impl Engine {
             peer.connecting -= 1;
             peer.retry_at = None;
             self.rest(key);
-            // Not all that are wanted are made at once: the next one.
+            // Connection attempts are limited, so start the next one.
             self.connect_more(node);
         } else {
             peer.served += 1;

@@ -1,8 +1,7 @@
-//! One connection between two proxies: sealed frames on a socket, and the bytes of one stream.
+//! A link: one TLS connection between two proxies, carrying one stream at a time.
 //!
-//! An idle link holds no buffer. One whose reader is slow holds at most what one read gave, one that
-//! cannot write what one read of the other side gave: then neither side is read any more, so that
-//! the sender feels it.
+//! An idle link holds no buffer. Each direction buffers at most one read, then stops reading to
+//! apply backpressure.
 
 use std::collections::VecDeque;
 use std::io::IoSliceMut;
@@ -19,91 +18,90 @@ use crate::model::hop::{DATA_BYTES, Decoder, HEAD_BYTES, Signal, data_head};
 use crate::proxy::pump::{Half, Step};
 use crate::proxy::slab::{Key, Linked, Links};
 
-/// The plain bytes of one record.
+/// Maximum plaintext size of a TLS record.
 const RECORD_BYTES: usize = HEAD_BYTES + DATA_BYTES;
 
-/// Before each datagram.
+/// Size of a datagram's length prefix.
 const LENGTH_BYTES: usize = 2;
 
 /// Records that are read and written with one call.
 const RECORDS: usize = 4;
 
-/// A stream lets the others go on after this many bytes.
+/// A stream yields to other events after this many bytes.
 const TURN_BYTES: usize = 512 * 1024;
 
-/// What a datagram or a read counts for at least: they may be empty.
+/// Minimum cost of a datagram or read against that budget, since they may be empty.
 const TURN_STEP: usize = TURN_BYTES / 64;
 
-/// Buffers that wait for the next link that has something.
+/// Maximum spare buffers kept for reuse.
 const SPARE_MAX: usize = 16;
 
-/// Where a link stands.
+/// The state of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proxy) enum Stage {
-    /// TCP is not there yet.
+    /// TCP handshake in progress.
     Connecting,
-    /// TLS is not.
+    /// TLS handshake in progress.
     Greeting,
     /// Free for a stream.
     Idle,
-    /// OPEN was said, and not answered.
+    /// OPEN awaits its response.
     Opening,
-    /// The flow's halves pass the bytes.
+    /// The stream is forwarding data.
     Open,
-    /// The stream is over here: what still comes of it is dropped.
+    /// The stream is closed locally. Its remaining data is dropped.
     Ending,
 }
 
-/// One connection.
+/// One tunnel connection.
 #[derive(Debug)]
 pub(in crate::proxy) struct Link {
     pub(in crate::proxy) fd: OwnedFd,
     pub(in crate::proxy) tls: Tls,
-    /// Who is there: wanted until TLS is through, then proved.
+    /// The peer: expected during the handshake, authenticated after it.
     pub(in crate::proxy) node: Option<NodeId>,
     pub(in crate::proxy) stage: Stage,
     pub(in crate::proxy) flow: Option<Key>,
-    /// Whose stream it carries, where the task is to know that.
+    /// The original client address, if the task should see it.
     pub(in crate::proxy) client: Option<SocketAddr>,
-    /// What that one connected to.
+    /// The address that the client dialled.
     pub(in crate::proxy) asked: Option<SocketAddr>,
     /// Its stream carries datagrams, each after its length (u16, little endian).
     pub(in crate::proxy) datagrams: bool,
     /// This side has sent FIN or RESET in this stream.
     pub(in crate::proxy) ended_here: bool,
-    /// The other side has.
+    /// The peer has sent FIN or RESET in this stream.
     pub(in crate::proxy) ended_there: bool,
-    /// Something may be read.
     pub(in crate::proxy) readable: bool,
-    /// The end has been announced: a short read is not the last.
+    /// The peer has hung up, so keep reading after a short read.
     pub(in crate::proxy) ending: bool,
-    /// There will be nothing more.
+    /// The link is unusable.
     pub(in crate::proxy) failed: bool,
-    /// In the list of those that go on after the others.
+    /// The link has yielded and is queued to run again.
     pub(in crate::proxy) again: bool,
-    /// A frame has come by it, or it has lasted: the other side takes this node for one of the cluster. When TLS
-    /// is through here, that one has not judged yet.
+    /// The peer has accepted this node, as shown by a received frame or the link's age. The local
+    /// TLS handshake completes before the peer has checked this node.
     pub(in crate::proxy) proved: bool,
-    /// When the other side's certificate was last found good, in the engine's time.
+    /// When the peer's certificate was last verified, in engine time.
     pub(in crate::proxy) judged: u64,
-    /// When OPEN was last said.
+    /// When OPEN was last sent.
     pub(in crate::proxy) opened: u64,
     /// The client that its stream is counted for.
     pub(in crate::proxy) counted: Option<IpAddr>,
     pub(in crate::proxy) signals: VecDeque<Signal>,
     pub(in crate::proxy) links: Links,
     decoder: Decoder,
-    /// The beginning of a record.
+    /// An incomplete TLS record.
     inbox: Vec<u8>,
-    /// Sealed, and not taken by the socket.
+    /// Encrypted bytes not yet written.
     outbox: Vec<u8>,
     outbox_from: usize,
-    /// Of the stream, and not taken by its reader.
+    /// Stream bytes not yet delivered.
     data: Vec<u8>,
     data_from: usize,
 }
 
-/// What all links share; there is none of it before the first link.
+/// Buffers shared by all links, allocated on demand.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct Tools {
     cipher: Vec<u8>,
@@ -166,7 +164,7 @@ impl Link {
         matches!(self.tls, Tls::Caller(_))
     }
 
-    /// Reads once and opens what came. False when there was nothing, or there will be nothing more.
+    /// Reads once and decrypts. Returns false if nothing was available or the socket failed.
     pub(in crate::proxy) fn fill(&mut self, tools: &mut Tools) -> bool {
         if self.failed || !self.readable {
             return false;
@@ -218,7 +216,7 @@ impl Link {
         true
     }
 
-    /// Gives the buffer back when all of it was taken.
+    /// Releases the data buffer once it is fully consumed.
     fn drop_taken(&mut self, tools: &mut Tools) {
         if self.data_from == self.data.len() && self.data.capacity() > 0 {
             let mut buffer = std::mem::take(&mut self.data);
@@ -230,18 +228,18 @@ impl Link {
         }
     }
 
-    /// Whether bytes of a stream have come and were not passed on.
+    /// Whether there is undelivered stream data.
     pub(in crate::proxy) fn holds_data(&self) -> bool {
         self.data_from < self.data.len()
     }
 
-    /// Forgets the bytes of a stream that is over.
+    /// Drops the data of a closed stream.
     pub(in crate::proxy) fn discard_data(&mut self, tools: &mut Tools) {
         self.data_from = self.data.len();
         self.drop_taken(tools);
     }
 
-    /// Begins TLS.
+    /// Starts the TLS handshake.
     pub(in crate::proxy) fn greet(&mut self) {
         if let Err(e) = self.tls.open(&mut [], &mut self.outbox, |_| Ok(())) {
             log::debug!("a connection with another proxy: {e}");
@@ -250,13 +248,13 @@ impl Link {
         self.flush();
     }
 
-    /// Sends a frame, or keeps it until the socket takes it.
+    /// Sends a control frame, buffering it if the socket is full.
     pub(in crate::proxy) fn tell(&mut self, signal: Signal, tools: &mut Tools) {
         let bytes = self.seal(&signal.encode(), &mut tools.sealed);
         self.write(&tools.sealed[..bytes]);
     }
 
-    /// Seals one record and tells its length. A link that has failed says nothing more.
+    /// Encrypts one record and returns its length, or 0 if the link has failed.
     fn seal(&mut self, plain: &[u8], out: &mut [u8]) -> usize {
         if self.failed {
             return 0;
@@ -266,7 +264,7 @@ impl Link {
         sealed.unwrap_or(0)
     }
 
-    /// Whether the socket has taken all.
+    /// Whether all output has been written.
     pub(in crate::proxy) fn is_flushed(&self) -> bool {
         self.outbox.is_empty()
     }
@@ -278,7 +276,7 @@ impl Link {
         }
     }
 
-    /// Writes what earlier calls left; false while something is left.
+    /// Writes buffered output. Returns false if some remains.
     pub(in crate::proxy) fn flush(&mut self) -> bool {
         if self.outbox.is_empty() {
             return true;
@@ -309,7 +307,7 @@ impl Link {
         sent
     }
 
-    /// From a socket of this node into the stream.
+    /// Forwards data from a local socket into the stream.
     pub(in crate::proxy) fn collect(
         &mut self,
         half: &mut Half,
@@ -339,7 +337,7 @@ impl Link {
                 IoSliceMut::new(room.get_mut(from..).unwrap_or_default())
             });
             let bytes = match readv(source, &mut rooms) {
-                // An empty datagram of a task; from a client there is none.
+                // An empty datagram from a task. Those from clients are dropped earlier.
                 Ok(0) if self.datagrams && !self.is_caller() => 0,
                 Ok(0) => {
                     half.ended = true;
@@ -362,10 +360,10 @@ impl Link {
             } else if bytes < RECORDS * DATA_BYTES {
                 half.readable = half.ending || half.urgent;
             }
-            // An end that has been announced goes with the last bytes.
+            // Send a pending FIN together with the last data.
             let look = half.readable && !self.datagrams && left > 0;
             let ahead = if look { half.look_ahead(source) } else { Ok(()) };
-            // A source whose reset was told to a write reads as if it had ended.
+            // After a write has consumed the reset error, reads return a plain EOF.
             self.send_data(bytes + before, half.ended && !half.dead, tools);
             if ahead.is_err() {
                 return Step::SourceFailed;
@@ -373,7 +371,7 @@ impl Link {
         }
     }
 
-    /// Sends the bytes that were read into the records.
+    /// Encrypts and sends the bytes in `tools.plain`, followed by FIN if `last`.
     fn send_data(&mut self, mut bytes: usize, last: bool, tools: &mut Tools) {
         let mut at = 0;
         for record in tools.plain.chunks_exact_mut(RECORD_BYTES) {
@@ -392,8 +390,8 @@ impl Link {
         self.write(&tools.sealed[..at]);
     }
 
-    /// Sends on the datagrams that are whole, as many as `left` allows; what the socket does not take is
-    /// lost. False when nobody is there.
+    /// Delivers complete datagrams within the budget `left`, dropping those that the socket
+    /// rejects. Returns false if the receiver is gone.
     fn deliver_datagrams(
         &mut self,
         half: &mut Half,
@@ -408,7 +406,7 @@ impl Link {
             let Some(datagram) = rest.get(..length) else { break };
             *left = left.saturating_sub(length.max(TURN_STEP));
             if datagram.is_empty() && self.is_caller() {
-                // The client's session would take it for the end.
+                // The client's session would read it as EOF.
                 self.data_from += LENGTH_BYTES;
                 continue;
             }
@@ -425,7 +423,7 @@ impl Link {
         true
     }
 
-    /// From the stream into a socket of this node.
+    /// Forwards data from the stream into a local socket.
     pub(in crate::proxy) fn deliver(
         &mut self,
         half: &mut Half,
@@ -463,13 +461,13 @@ impl Link {
                 return Step::End;
             }
             if self.ended_there {
-                // What follows RESET is the next stream's.
+                // Anything after RESET belongs to the next stream.
                 return Step::SourceFailed;
             }
             match self.signals.pop_front() {
                 Some(Signal::Fin) => (self.ended_there, half.ended) = (true, true),
                 Some(Signal::Reset) => self.ended_there = true,
-                // It is asked on idle links only.
+                // Pings are only answered on idle links.
                 Some(Signal::Ping) => {}
                 Some(other) => {
                     log::debug!("a connection with another proxy: {other:?} amid a stream");

@@ -1,12 +1,15 @@
-//! Streams between the proxies of two nodes: who may have one, and what a link does between streams.
+//! The tunnel ("hop") between the proxies of two nodes: peer state and the link state machine. A
+//! link is one TLS connection.
 //!
-//! What is said is in [`crate::model::hop`]. [`greeting`] is how two proxies get to know each other,
-//! [`call`] the side that wants a stream for a flow, [`serve`] the one whose task takes it; the bytes
-//! pass through the flow's halves, as between two sockets. All of it runs in the engine's thread.
+//! [`crate::model::hop`] defines the protocol. [`greeting`] does the handshake, [`call`] opens
+//! streams and [`serve`] accepts them. Data passes through the flow's halves, as between two
+//! sockets. Everything runs on the event loop.
 //!
-//! **Invariant:** nothing is asked or answered before the other side has proved which node it is, and
-//! one that was removed has no link.
-//! **Invariant:** a link carries one stream; it is free again when both sides have ended theirs.
+//! **Invariant:** no request or response is sent before the peer is authenticated, and a removed
+//! node has no links.
+//!
+//! **Invariant:** a link carries one stream at a time, and is reusable once both sides have closed
+//! it.
 
 mod call;
 mod greeting;
@@ -35,25 +38,25 @@ use crate::proxy::engine::Engine;
 use crate::proxy::flow::{Phase, Side};
 use crate::proxy::slab::{Key, Queue, Slab};
 
-/// A link that nobody needs is closed after this; the last one of a peer stays.
+/// Idle timeout of a link. The last link to a peer stays open.
 const REST_US: u64 = 60_000_000;
 
-/// How often peers with streams are looked at, and how long one may be silent before it is asked.
+/// Polling interval for peers with streams, and the quiet time before a ping.
 const WATCH_US: u64 = 2_000_000;
 
-/// One that does not answer is given up after this, and its streams are cut.
+/// Timeout after which an unresponsive peer's streams are reset.
 const SILENCE_US: u64 = 10_000_000;
 
-/// The same for one that the routes name no more: the cluster knows it is gone.
+/// The shorter timeout for a peer that has left the routes.
 const SILENCE_GONE_US: u64 = 3_000_000;
 
-/// Reads of a link without a stream before others go on.
+/// Reads of a link without a stream before yielding to other events.
 const READS_MAX: usize = 8;
 
-/// All that is about other proxies.
+/// The tunnel's state.
 #[derive(Debug)]
 pub(super) struct Hop {
-    /// What this node proves itself with; without it there are no links.
+    /// This node's credentials. Without them there are no links.
     identity: Option<Own>,
     listener: Option<OwnedFd>,
     pub(super) links: Slab<Link>,
@@ -62,11 +65,11 @@ pub(super) struct Hop {
     /// Which nodes have a task on which network.
     members: BTreeSet<(NetworkId, NodeId)>,
     greeting: Greetings,
-    /// Links that wait for a stream; the first is closed first.
+    /// Links without a stream, ordered by idle deadline.
     resting: Queue,
-    /// Links with frames that were not looked at yet.
+    /// Links that yielded with frames still pending.
     again: VecDeque<Key>,
-    /// When peers are looked at next.
+    /// When peers are polled next.
     watch: Option<u64>,
     /// When a peer that could not be reached is tried again.
     retry: Option<u64>,
@@ -76,27 +79,27 @@ pub(super) struct Hop {
 #[derive(Debug, Default)]
 struct Peer {
     address: Option<SocketAddr>,
-    /// Where its links were made to; it outlasts a time without an address.
+    /// The address of its existing links. Kept while `address` is `None`.
     linked_at: Option<SocketAddr>,
-    /// The routes lead there.
+    /// The routes contain tasks on this node.
     wanted: bool,
-    /// Links to it that are free, the one used last at the end.
+    /// Idle links, most recently used last.
     idle: Vec<Key>,
     waiting: VecDeque<call::Waiting>,
-    /// Those whose client has its share: after the others.
+    /// Flows whose client has used its share. They are served last.
     held_back: VecDeque<call::Waiting>,
     connecting: usize,
-    /// Links to it in all, and links from it.
+    /// The numbers of outgoing and incoming links.
     calls: usize,
     served: usize,
-    /// Streams through links to it, and whose they are.
+    /// Outgoing streams, in total and per client.
     busy: usize,
     shares: shares::Shares,
     heard: u64,
-    /// How long the next try waits after one that failed.
+    /// The current reconnect backoff.
     retry_us: u64,
     retry_at: Option<u64>,
-    /// Streams that it accepted since this process began.
+    /// Streams that it accepted since this process started.
     accepted: u64,
 }
 
@@ -125,7 +128,7 @@ impl Hop {
         self.identity.as_ref().map(|own| &own.told)
     }
 
-    /// Lets the others go on first.
+    /// Queues a link to run again after other events.
     fn run_again(&mut self, key: Key) {
         if let Some(link) = self.links.get_mut(key)
             && !std::mem::replace(&mut link.again, true)
@@ -134,7 +137,7 @@ impl Hop {
         }
     }
 
-    /// The other side of a link has taken this node for one of the cluster.
+    /// Records that the peer has accepted this node, and resets the backoff.
     fn prove(&mut self, key: Key) {
         let Some(link) = self.links.get_mut(key).filter(|link| !link.proved) else { return };
         link.proved = true;
@@ -226,7 +229,7 @@ impl Engine {
         self.link_run(key);
     }
 
-    /// Links whose frames wait.
+    /// Runs the links that yielded.
     pub(super) fn links_again(&mut self) {
         for _ in 0..self.hop.again.len() {
             let Some(key) = self.hop.again.pop_front() else { return };
@@ -237,7 +240,7 @@ impl Engine {
         }
     }
 
-    /// Does all that can be done with what has come.
+    /// Processes a link's pending input and output.
     fn link_run(&mut self, key: Key) {
         let mut reads = 0;
         loop {
@@ -258,7 +261,8 @@ impl Engine {
                 if link.stage == Stage::Ending {
                     link.discard_data(&mut self.hop.tools);
                 }
-                // A task that speaks first is heard together with its answer, which may follow others.
+                // Data from a task that sends first can arrive with `OpenOk`, which may be queued
+                // behind other frames.
                 let answered = link.signals.contains(&Signal::OpenOk);
                 if link.holds_data() && !answered {
                     log::debug!("a connection with another proxy: bytes without a stream");
@@ -266,7 +270,7 @@ impl Engine {
                     link.signals.clear();
                 }
                 if link.stage == Stage::Idle && !link.failed && !link.is_flushed() {
-                    // It asks and does not take the answers: they would be kept here without end.
+                    // The peer is not reading responses. Stop, or they would pile up without limit.
                     return;
                 }
                 if let Some(signal) = link.signals.pop_front() {
@@ -292,7 +296,7 @@ impl Engine {
         }
     }
 
-    /// A frame of a link whose stream is not open.
+    /// Handles a control frame on a link without an open stream.
     fn heard(&mut self, key: Key, signal: Signal) {
         self.hop.prove(key);
         let Some(link) = self.hop.links.get_mut(key) else { return };
@@ -306,13 +310,13 @@ impl Engine {
                     self.cut(flow);
                 }
             }
-            // The answer to what was given up; RESET follows if it is a good one.
+            // The response to an abandoned OPEN. The peer's RESET follows.
             (Stage::Ending, Signal::OpenOk) if link.is_caller() => {}
             (Stage::Ending, Signal::Fin | Signal::Reset | Signal::Refused(_)) => {
                 link.ended_there = true;
                 self.release(key);
             }
-            // Of the stream before.
+            // A late reset from the previous stream.
             (Stage::Idle | Stage::Opening, Signal::Reset) => {}
             (_, Signal::Ping) => {
                 if !link.is_caller() && link.is_flushed() {
@@ -326,13 +330,13 @@ impl Engine {
         }
     }
 
-    /// An open stream's link has something, or takes something again.
+    /// Handles a readable or writable link with an open stream.
     fn stream_run(&mut self, key: Key) {
         let Some(link) = self.hop.links.get(key) else { return };
         let (Some(flow), is_caller) = (link.flow, link.is_caller()) else { return };
         let side = if is_caller { Side::Server } else { Side::Client };
         self.run(flow, None);
-        // After FIN, what comes can only be a reset, or the link's own end.
+        // After FIN, only a reset or the link's EOF can follow.
         let Some(it) = self.flows.get(flow) else { return };
         let shut = if is_caller { it.down.shut } else { it.up.shut };
         let Some(link) = self.hop.links.get_mut(key) else { return };
@@ -352,7 +356,7 @@ impl Engine {
         }
     }
 
-    /// A flow needs its link no more. What is not over is cut.
+    /// Detaches a link from its flow, resetting the stream if it is unfinished.
     pub(super) fn let_go(&mut self, key: Key) {
         let Some(link) = self.hop.links.get_mut(key) else { return };
         link.flow = None;
@@ -374,7 +378,7 @@ impl Engine {
         self.release(key);
     }
 
-    /// Makes a link free when its stream is over on both sides.
+    /// Marks a link idle once both sides have closed its stream.
     fn release(&mut self, key: Key) {
         self.hop.resting.remove(&mut self.hop.links, key);
         let Some(link) = self.hop.links.get_mut(key) else { return };
@@ -394,7 +398,7 @@ impl Engine {
         }
     }
 
-    /// The task of this node took the call.
+    /// Confirms a stream after the local task has accepted.
     pub(super) fn accept_stream(&mut self, key: Key) {
         if let Some(link) = self.hop.links.get_mut(key) {
             link.stage = Stage::Open;
@@ -402,7 +406,7 @@ impl Engine {
         }
     }
 
-    /// One direction of a stream has ended on this side.
+    /// Sends FIN on a stream, unless this side has already closed it.
     pub(super) fn end_stream(&mut self, key: Key) {
         if let Some(link) = self.hop.links.get_mut(key).filter(|link| !link.ended_here) {
             link.ended_here = true;
@@ -410,7 +414,7 @@ impl Engine {
         }
     }
 
-    /// Ends a link, and what hangs on it.
+    /// Closes a link and cleans up its flow and peer state.
     fn lose(&mut self, key: Key) {
         let Some(link) = self.hop.links.get_mut(key) else { return };
         link.failed = true;
@@ -440,7 +444,8 @@ impl Engine {
                 peer.connecting -= 1;
             }
             if is_caller && stage == Stage::Opening {
-                // It was dead in the pool, as after a power cut there: so are those that lay longer.
+                // The link died in the pool, for example in a remote power cut. Older idle links
+                // are dead too.
                 self.empty_pool(node);
             }
             if is_caller && !link.proved {
@@ -455,7 +460,7 @@ impl Engine {
         }
     }
 
-    /// What time brings.
+    /// Handles handshake and idle timeouts, peer polling and reconnects.
     pub(super) fn hop_timers(&mut self) {
         while let Some(key) = self.hop.greeting.late(&mut self.hop.links, self.now) {
             self.lose(key);

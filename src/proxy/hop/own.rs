@@ -1,4 +1,4 @@
-//! This node's end of the hop: what it proves itself with, and when it listens for other proxies.
+//! This node's tunnel endpoint: its credentials and its listener for other proxies.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) struct Own {
     endpoint: Endpoint,
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
-    /// End of the certificate's life.
+    /// When this node's certificate expires.
     not_after: Wall,
 }
 
@@ -42,15 +42,15 @@ impl Own {
         Ok(Self { told, endpoint, client, server, not_after })
     }
 
-    /// The node at the other end, if its certificate is current and it is still one of the cluster.
+    /// The peer's node id, if its certificate is current and it has not been removed.
     pub(super) fn member(&self, tls: &Tls) -> Option<NodeId> {
         let shown = self.endpoint.caller(tls.shown()).ok()??;
         let expired = shown.standing == Standing::Expired && self.judges();
         (!shown.removed && !expired).then_some(shown.identity.node)
     }
 
-    /// Whether this node can say that a certificate is over. Not while its own one seems to be: then its
-    /// clock is ahead, or no manager has renewed any for long, and the mesh goes on without them.
+    /// Whether to enforce certificate expiry. If this node's own certificate looks expired, its
+    /// clock is ahead or the managers have long been down, and the mesh must keep working.
     fn judges(&self) -> bool {
         let times = Times { system: clock::wall(), build: clock::build(), ..Times::default() };
         standing(self.not_after, &times) != Standing::Expired
@@ -58,8 +58,7 @@ impl Own {
 }
 
 impl Engine {
-    /// Takes over what this node proves itself with and whom it trusts. Links that are there stay,
-    /// but for those with nodes that were removed.
+    /// Installs new credentials and trust roots. Closes only the links to removed nodes.
     pub(in crate::proxy) fn identify(&mut self, told: Identity) -> bool {
         if self.hop.identity() == Some(&told) {
             return true;
@@ -82,7 +81,7 @@ impl Engine {
         true
     }
 
-    /// The table has changed, or who this node is.
+    /// Reconciles the listener and links after the table or credentials change.
     pub(in crate::proxy) fn hop_apply(&mut self) {
         self.hop.update(&self.table);
         let peers = self.hop.peers.values().any(|peer| peer.address.is_some());
@@ -110,7 +109,7 @@ impl Engine {
         }
     }
 
-    /// Listens no more and closes the links without a stream.
+    /// Closes the listener and all links without a stream.
     pub(in crate::proxy) fn hop_close(&mut self) {
         if let Some(listener) = self.hop.listener.take()
             && let Err(errno) = self.epoll.delete(&listener)

@@ -1,9 +1,9 @@
-//! The side whose task takes a stream: who may have one.
+//! The server side of the tunnel, which authorizes incoming streams.
 //!
-//! The rule: a node that the routes do not name gets nothing. Every other one reaches the tasks
-//! behind published ports, because each answers on those; a task's address on a network is reached
-//! by nodes that have a task on that network, and by no other. The task must be here and take new
-//! connections, whatever the caller's routes say; by its own address it does as long as it runs.
+//! Nodes that are not in the routes are refused. Any other node may reach tasks behind ingress
+//! ports, because every node serves those. A task's network address is reachable only from nodes
+//! with a task on that network. The task must be local and accept new connections according to this
+//! node's routes; by its own address it is reachable as long as it runs.
 
 use std::net::SocketAddr;
 
@@ -16,14 +16,14 @@ use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
 use crate::proxy::target::Target;
 
-/// A link may outlive the certificate that made it, or that one's root: after this long it is judged again.
+/// Interval for rechecking a peer's certificate, since a link may outlive it or its root.
 pub(super) const JUDGED_US: u64 = 600_000_000;
 
 impl Engine {
-    /// Another node wants a stream to a task.
+    /// Handles an OPEN request.
     pub(super) fn serve(&mut self, key: Key, open: Option<Open>) {
         if !self.judge_again(key) {
-            // Its node calls anew, with the certificate that it has now.
+            // The peer reconnects with its current certificate.
             return self.lose(key);
         }
         let (client, asked) = open.map_or((None, None), |open| (open.client, open.asked));
@@ -48,7 +48,7 @@ impl Engine {
         }
     }
 
-    /// Looks at the certificate where that is due; false when it counts no more.
+    /// Rechecks the peer's certificate when due. Returns false if it is no longer valid.
     fn judge_again(&mut self, key: Key) -> bool {
         let Some(link) = self.hop.links.get_mut(key) else { return false };
         if self.now - link.judged < JUDGED_US {
@@ -62,7 +62,8 @@ impl Engine {
         let node = self.hop.links.get(key).and_then(|link| link.node).ok_or(Reason::NoTask)?;
         let peer = self.hop.peers.get(&node).ok_or(Reason::NotOnNetwork)?;
         if peer.address.is_none() {
-            // It was removed, whatever its certificate says, or has just joined and tries again.
+            // The node was removed despite its valid certificate, or has just joined and will
+            // retry.
             return Err(Reason::NotOnNetwork);
         }
         if self.flows.len() >= self.limits.flows {

@@ -1,33 +1,30 @@
-//! Who has how many of the streams to one node: no client takes them all.
+//! Per-client fairness for the tunnel streams to one node.
 //!
-//! A node is called by [`CALLS_MAX`] links at most. While few of them carry a stream nobody is counted; when
-//! three quarters do, a client that has a quarter of all waits behind those that have less.
+//! There are at most [`CALLS_MAX`] links to a node. Once three quarters are busy, a client that
+//! uses a quarter of them waits behind clients that use fewer.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::call::CALLS_MAX;
 
-/// With so many streams it is asked whose they are, which costs a call for each.
+/// Streams are only counted per client from this load on, because each costs a system call.
 pub(super) const COUNTED_FROM: usize = CALLS_MAX / 8;
 
-/// With so many streams nobody gets more than [`SHARE`].
+/// From this many busy streams on, clients are limited to [`SHARE`].
 const SCARCE_FROM: usize = CALLS_MAX / 4 * 3;
 
-/// The most that one client has then.
 const SHARE: usize = CALLS_MAX / 4;
 
-/// Streams to one node by the address of their client, of those that were counted.
+/// Counted streams to one node, by client address.
 #[derive(Debug, Default)]
 pub(super) struct Shares(BTreeMap<IpAddr, usize>);
 
 impl Shares {
-    /// A client has got a stream.
     pub(super) fn begun(&mut self, client: IpAddr) {
         *self.0.entry(client).or_default() += 1;
     }
 
-    /// One of its streams is over.
     pub(super) fn ended(&mut self, client: IpAddr) {
         if let Some(count) = self.0.get_mut(&client) {
             *count -= 1;
@@ -37,7 +34,7 @@ impl Shares {
         }
     }
 
-    /// Whether a client may have one more where there are `busy` in all.
+    /// Whether `client` may open another stream when `busy` streams are open in total.
     pub(super) fn permit(&self, client: Option<IpAddr>, busy: usize) -> bool {
         let count = client.and_then(|client| self.0.get(&client)).copied().unwrap_or(0);
         busy < SCARCE_FROM || count < SHARE
@@ -49,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_a_quarter_of_the_streams_leaves_the_last_quarter_to_others() {
+    fn client_at_its_share_leaves_the_last_quarter_to_others() {
         let [greedy, other] = [1, 2].map(|host| Some(IpAddr::from([10, 0, 0, host])));
         let mut shares = Shares::default();
         greedy.into_iter().cycle().take(SHARE).for_each(|client| shares.begun(client));

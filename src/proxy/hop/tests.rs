@@ -1,4 +1,4 @@
-//! Links with both ends in one process: what a peer may say at the worst moment.
+//! Tests tunnel links with both ends in one process, focusing on badly timed frames.
 
 mod strained;
 
@@ -35,15 +35,15 @@ use crate::proxy::socket;
 use crate::proxy::tag::Tag;
 use crate::proxy::target::Target;
 
-/// The node that calls, and the one that is called.
+/// The dialling node and the accepting node.
 const NODES: [NodeId; 2] = [NodeId::new(1), NodeId::new(2)];
 
-/// What both nodes prove themselves with.
+/// Credentials for both nodes.
 fn identities() -> [Identity; 2] {
     identities_from([clock::wall(); 2])
 }
 
-/// The same, issued then.
+/// Credentials for both nodes, issued at the given times.
 fn identities_from(issued: [Wall; 2]) -> [Identity; 2] {
     let authority = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
     [0, 1].map(|at| {
@@ -59,7 +59,7 @@ fn identities_from(issued: [Wall; 2]) -> [Identity; 2] {
     })
 }
 
-/// A link before its greeting, as who calls has it and as who is called.
+/// The client and server ends of a link, before the handshake.
 fn ends(identities: &[Identity; 2], sockets: (OwnedFd, OwnedFd)) -> (Link, Link) {
     let [caller, callee] = identities.clone().map(|identity| Own::new(identity).unwrap());
     let mut config = (*caller.client).clone();
@@ -76,13 +76,13 @@ fn tools() -> Tools {
     tools
 }
 
-/// Reads once whatever there is.
+/// Reads once from the link.
 fn hear(link: &mut Link, tools: &mut Tools) {
     link.readable = true;
     link.fill(tools);
 }
 
-/// Both ends of a link that stands. Each write of one end is one read of the other.
+/// Both ends of an established link. Writes are not coalesced.
 fn link() -> (Link, Link) {
     link_of(&identities())
 }
@@ -103,7 +103,7 @@ fn write(socket: &OwnedFd, bytes: &[u8]) {
     assert_eq!(send(socket.as_raw_fd(), bytes, MsgFlags::empty()), Ok(bytes.len()));
 }
 
-/// Says these frames in one record.
+/// Sends these frames in one TLS record.
 fn say(link: &mut Link, frames: &[Vec<u8>]) {
     let frames = frames.concat();
     let mut sealed = vec![0; frames.len() + RECORD_EXTRA];
@@ -115,7 +115,7 @@ fn data(bytes: &[u8]) -> Vec<u8> {
     [&data_head(bytes.len())[..], bytes].concat()
 }
 
-/// What an event says of a socket that is to be read until it is empty.
+/// Event flags that make the engine read a socket until it is empty.
 const ALL: EpollFlags = EpollFlags::EPOLLIN.union(EpollFlags::EPOLLRDHUP);
 
 fn engine() -> Engine {
@@ -124,7 +124,7 @@ fn engine() -> Engine {
     engine
 }
 
-/// Gives the engine a link, and a flow that has it; the other end of the flow's client.
+/// Adds a link and a flow that uses it. Returns the link's key and the client's socket.
 fn stream(engine: &mut Engine, mut link: Link, stage: Stage) -> (Key, OwnedFd) {
     let (client, user) = socket::pair().unwrap();
     let nobody = Key { index: 0, generation: 0 };
@@ -135,7 +135,7 @@ fn stream(engine: &mut Engine, mut link: Link, stage: Stage) -> (Key, OwnedFd) {
     (key, user)
 }
 
-/// A record of any kind, as the caller would seal its next one.
+/// Encrypts the client's next TLS record, with any content type.
 fn record(caller: Link, kind: u8, body: &[u8]) -> Vec<u8> {
     let Tls::Caller(tls) = caller.tls else { panic!("only callers are asked for their keys") };
     let (count, secrets) = tls.dangerous_into_kernel_connection().unwrap().0.tx;
@@ -156,9 +156,9 @@ fn record(caller: Link, kind: u8, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn who_sends_a_part_of_a_handshake_is_still_answered() {
+fn link_can_send_after_a_partial_handshake_message() {
     const HANDSHAKE: u8 = 22;
-    // What follows it is nothing, or no record at all: then the link has failed.
+    // The link only fails if garbage follows the partial message.
     for (after, fails) in [(&[][..], false), (&[9; 40], true)] {
         let (near, mut far) = link();
         let mut tools = tools();
@@ -186,7 +186,7 @@ fn a_reset_and_the_next_stream_may_come_together() {
 }
 
 #[test]
-fn a_task_that_speaks_first_is_heard_behind_the_answer_to_a_ping() {
+fn task_data_may_arrive_behind_a_ping_response() {
     let (near, mut far) = link();
     let mut engine = engine();
     let (key, user) = stream(&mut engine, near, Stage::Opening);
@@ -211,13 +211,13 @@ fn a_proxy_that_drains_keeps_streams_that_are_quiet() {
     }
 }
 
-/// A node that nobody needed for long has said nothing, which does not speak against it.
+/// Silence from an unused node must not count towards its timeout.
 #[test]
-fn the_first_stream_after_a_quiet_while_is_kept() {
+fn first_stream_after_an_idle_period_is_kept() {
     let (mut near, mut far) = link();
     let mut engine = engine();
     assert!(engine.identify(identities()[0].clone()));
-    // It has none while the routes name no other node.
+    // The buffers are freed while the routes name no other node.
     engine.hop.tools.prepare();
     near.stage = Stage::Idle;
     let free = engine.hop.links.insert(near);
@@ -237,7 +237,7 @@ fn the_first_stream_after_a_quiet_while_is_kept() {
     engine.now += WATCH_US;
     engine.watch_peers();
     assert_eq!(engine.hop.links.get(free).and_then(|link| link.flow), Some(flow));
-    // Its node judges by what the client asked for whether the task takes it.
+    // The remote node needs the dialled address to decide whether the task accepts.
     hear(&mut far, &mut tools());
     let Some(Signal::Open(Some(open))) = far.signals.pop_front() else {
         panic!("no stream is asked for")
@@ -245,9 +245,10 @@ fn the_first_stream_after_a_quiet_while_is_kept() {
     assert_eq!(open.asked, Some(addr));
 }
 
-/// The last stream has ended, and a client whose task of this node refuses is offered to another one.
+/// After the last stream has closed, a client may still fail over from a local task to a remote
+/// one.
 #[test]
-fn a_proxy_that_drains_makes_a_link_for_who_still_needs_one() {
+fn draining_proxy_can_still_open_a_link() {
     let identities = identities();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut engine = Engine::new(Limits { flows: 4, sessions: 4 }).unwrap();
@@ -268,9 +269,9 @@ fn a_proxy_that_drains_makes_a_link_for_who_still_needs_one() {
     assert!(engine.hop.links.get(key).is_some(), "it was read into no room");
 }
 
-/// No route leads there any more, and a silent node must still be asked whether it is there.
+/// Even without a route to the node, the proxy needs a link to ping it on.
 #[test]
-fn a_node_that_has_streams_is_called_again() {
+fn node_with_streams_is_redialled() {
     for (busy, again) in [(1, true), (0, false)] {
         let mut engine = engine();
         engine.hop.peers.insert(NODES[1], Peer { busy, ..Peer::default() });
@@ -280,7 +281,7 @@ fn a_node_that_has_streams_is_called_again() {
 }
 
 #[test]
-fn a_stream_of_small_datagrams_lets_the_others_go_on() {
+fn small_datagrams_yield_to_other_events() {
     const MANY: usize = 100;
     let (mut near, _far) = link();
     let (source, user) = socket::pair().unwrap();
@@ -303,7 +304,7 @@ fn a_stream_of_small_datagrams_lets_the_others_go_on() {
 }
 
 #[test]
-fn who_goes_on_talking_after_the_end_lets_the_others_go_on() {
+fn data_after_stream_end_yields_to_other_events() {
     let (mut near, far) = link();
     let mut engine = engine();
     let key = engine.hop.links.insert(far);
@@ -317,7 +318,7 @@ fn who_goes_on_talking_after_the_end_lets_the_others_go_on() {
     assert!(!engine.hop.has_more());
 }
 
-/// An engine that other nodes can call, and where.
+/// An engine with a tunnel listener, and its address.
 fn called(identity: &Identity) -> (Engine, SocketAddr) {
     let mut engine = engine();
     assert!(engine.identify(identity.clone()));
@@ -331,7 +332,7 @@ fn called(identity: &Identity) -> (Engine, SocketAddr) {
 }
 
 #[test]
-fn who_calls_and_says_nothing_makes_room_for_others() {
+fn oldest_incoming_handshake_is_evicted() {
     let (mut engine, address) = called(&identities()[1]);
     let _silent = TcpStream::connect(address).unwrap();
     engine.hop_accept();
@@ -344,7 +345,7 @@ fn who_calls_and_says_nothing_makes_room_for_others() {
     assert_ne!(oldest, newest);
 }
 
-/// The first node calls the second, which has so many links of its already: whether it keeps this one.
+/// Whether the second node keeps a new link from the first when it already has `served` of them.
 fn is_kept(identities: &[Identity; 2], served: usize) -> bool {
     let (mut engine, address) = called(&identities[1]);
     engine.hop.peers.insert(NODES[0], Peer { served, ..Peer::default() });
@@ -364,15 +365,15 @@ fn is_kept(identities: &[Identity; 2], served: usize) -> bool {
 }
 
 #[test]
-fn one_node_has_so_many_links_and_no_more() {
+fn incoming_links_are_limited_per_node() {
     let identities = identities();
     assert!(is_kept(&identities, SERVED_MAX - 1));
     assert!(!is_kept(&identities, SERVED_MAX));
 }
 
-/// A site without managers for a year, or a clock that is ahead, loses no mesh.
+/// The mesh must survive a year without managers, or a fast clock.
 #[test]
-fn a_certificate_that_is_over_is_refused_by_who_has_a_current_one() {
+fn expiry_is_enforced_only_by_nodes_with_a_current_certificate() {
     let now = clock::wall();
     let long_ago = Wall(now.0 - 2 * CERTIFICATE_LIFE.0);
     for (issued, kept) in [
@@ -385,9 +386,9 @@ fn a_certificate_that_is_over_is_refused_by_who_has_a_current_one() {
     }
 }
 
-/// No stream is cut because nothing is said for hours: each end asks, and is answered.
+/// A stream may be idle for hours, as long as pings are answered.
 #[test]
-fn a_quiet_stream_lives_on_while_its_node_answers() {
+fn idle_stream_survives_while_pings_are_answered() {
     let (near, far) = link();
     let (mut here, mut there) = (engine(), engine());
     let address = Some(([127, 0, 0, 1], 9).into());
@@ -403,7 +404,7 @@ fn a_quiet_stream_lives_on_while_its_node_answers() {
         here.link_event(near, EpollFlags::EPOLLIN);
         assert_eq!(here.hop.links.len(), 1);
     }
-    // And not when it does not.
+    // Without responses, the link is closed.
     for _ in 0..2 * SILENCE_US / WATCH_US {
         here.now += WATCH_US;
         here.watch_peers();
@@ -411,9 +412,9 @@ fn a_quiet_stream_lives_on_while_its_node_answers() {
     assert_eq!(here.hop.links.len(), 0);
 }
 
-/// The second time two nodes greet, no certificate is checked: a board without AES needs a while for that.
+/// Resumption skips certificate verification, which is slow on small boards.
 #[test]
-fn who_was_here_before_greets_shortly() {
+fn second_handshake_resumes_the_session() {
     let [caller, callee] = identities().map(|identity| Own::new(identity).unwrap());
     let greet = || {
         let sockets = socket::pair().unwrap();
@@ -427,7 +428,7 @@ fn who_was_here_before_greets_shortly() {
             hear(&mut far, &mut tools);
             hear(&mut near, &mut tools);
         }
-        // Tickets come behind the greeting.
+        // Session tickets arrive after the handshake.
         far.tell(Signal::Ping, &mut tools);
         hear(&mut near, &mut tools);
         let Tls::Caller(tls) = near.tls else { panic!("it calls") };
@@ -438,7 +439,7 @@ fn who_was_here_before_greets_shortly() {
 }
 
 #[test]
-fn a_host_that_is_short_of_descriptors_lets_other_nodes_wait() {
+fn descriptor_shortage_pauses_the_tunnel_listener() {
     let (mut engine, address) = called(&identities()[1]);
     let _waiting = TcpStream::connect(address).unwrap();
     let told = |engine: &Engine| {
@@ -451,9 +452,9 @@ fn a_host_that_is_short_of_descriptors_lets_other_nodes_wait() {
     assert_eq!(told(&engine), 0);
 }
 
-/// Clients of a service on two nodes that take connections and say nothing.
+/// The service runs on two nodes that accept TCP connections but never respond.
 #[test]
-fn a_node_that_does_not_answer_comes_last_and_is_not_waited_for_in_vain() {
+fn unresponsive_node_is_deprioritized_and_its_queue_pruned() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut engine = engine();
     assert!(engine.identify(identities()[0].clone()));

@@ -1,4 +1,4 @@
-//! TLS without sockets: records in, plain bytes out, and the other way round.
+//! Sans-I/O TLS for tunnel links, on rustls's unbuffered API.
 //!
 //! rustls keeps no buffers here; what an idle connection holds is its keys and the peer's
 //! certificate.
@@ -15,7 +15,7 @@ use rustls::{ClientConfig, ServerConfig};
 use crate::base::id::NodeId;
 use crate::model::hop::BadFrame;
 
-/// What one record grows by, at most: its head, type, tag, and a change of keys before it.
+/// Maximum overhead per record: header, content type, tag and a preceding key update.
 pub(in crate::proxy) const RECORD_EXTRA: usize = 128;
 
 /// One connection's TLS.
@@ -37,7 +37,7 @@ pub(in crate::proxy) enum TlsError {
     Closed,
 }
 
-/// Whether the records go on.
+/// Whether to keep processing records.
 #[derive(PartialEq, Eq)]
 enum Next {
     More(usize),
@@ -45,7 +45,7 @@ enum Next {
 }
 
 impl Tls {
-    /// To a node, which its certificate must name.
+    /// A client connection to `node`, which the server's certificate must name.
     pub(in crate::proxy) fn call(
         config: Arc<ClientConfig>,
         node: NodeId,
@@ -55,12 +55,12 @@ impl Tls {
         Ok(Self::Caller(Box::new(UnbufferedClientConnection::new(config, name)?)))
     }
 
-    /// From whoever called.
+    /// A server connection.
     pub(in crate::proxy) fn answer(config: Arc<ServerConfig>) -> Result<Self, TlsError> {
         Ok(Self::Callee(Box::new(UnbufferedServerConnection::new(config)?)))
     }
 
-    /// Whether bytes can be sent and the peer is known.
+    /// Whether the handshake is complete.
     pub(in crate::proxy) fn is_ready(&self) -> bool {
         match self {
             Self::Caller(tls) => !tls.is_handshaking(),
@@ -68,7 +68,7 @@ impl Tls {
         }
     }
 
-    /// What the peer showed.
+    /// The peer's certificate chain.
     pub(in crate::proxy) fn shown(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
             Self::Caller(tls) => tls.peer_certificates(),
@@ -76,8 +76,8 @@ impl Tls {
         }
     }
 
-    /// Opens the whole records in `records`, which are used up, and tells how many bytes that were.
-    /// Each record's plain bytes go to `plain`; what the handshake answers is put at the end of `out`.
+    /// Decrypts the complete records in `records` in place and returns the bytes consumed. Passes
+    /// plaintext to `plain` and appends handshake output to `out`.
     pub(in crate::proxy) fn open(
         &mut self,
         records: &mut [u8],
@@ -105,9 +105,9 @@ impl Tls {
         }
     }
 
-    /// Seals `plain` into the beginning of `out`, which has [`RECORD_EXTRA`] more bytes for each record.
-    /// `rest` is what [`Tls::open`] has left of the records: TLS may have looked into it already, and
-    /// counts on finding it again. After an error of either this must not be called.
+    /// Encrypts `plain` into `out`, which needs [`RECORD_EXTRA`] spare bytes per record. `rest` is
+    /// the input that [`Tls::open`] left: rustls may have inspected it and expects it again. Must
+    /// not be called after either method has failed.
     pub(in crate::proxy) fn seal(
         &mut self,
         rest: &mut [u8],
@@ -168,7 +168,7 @@ fn advance<D>(
     }
 }
 
-/// What was written, and whether `plain` was.
+/// Returns the bytes written and whether they include `plain`.
 fn encrypt<D>(
     state: ConnectionState<'_, '_, D>,
     plain: &[u8],

@@ -1,10 +1,10 @@
-//! Queries as clients send them, and hostile ones.
+//! Tests DNS message handling with valid and malformed queries.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// A query as a client sends it, with what a test adds.
+/// Builds a query followed by `additional` records in `more`.
 fn query(name: &str, kind: u16, more: &[u8], additional: u16) -> Vec<u8> {
     let mut packet = Vec::new();
     for word in [0x1234, WANTS_RECURSION, 1, 0, 0, additional] {
@@ -17,7 +17,7 @@ fn query(name: &str, kind: u16, more: &[u8], additional: u16) -> Vec<u8> {
     packet
 }
 
-/// The record by which a client says that it takes `room` bytes.
+/// An EDNS OPT record that advertises `room` bytes.
 fn edns(room: u16, version: u8) -> Vec<u8> {
     let mut record = vec![0];
     record.extend(OPT.to_be_bytes());
@@ -33,7 +33,7 @@ fn must(packet: &[u8]) -> Query<'_> {
     }
 }
 
-/// The code that a refusal carries, with the part that EDNS adds.
+/// The error response's code, including the EDNS extended bits.
 fn refusal(packet: &[u8]) -> Option<u16> {
     let Heard::Refused(answer) = read(packet) else { return None };
     assert_eq!(word(&answer, 0), word(packet, 0));
@@ -56,7 +56,7 @@ fn a_query_is_read_and_answered() {
 }
 
 #[test]
-fn what_does_not_fit_is_left_out_and_told() {
+fn oversized_response_is_truncated_and_flagged() {
     let many = Answer::Addresses((0..200).map(|n| [10, 0, 1, n].into()).collect());
     for (more, count, room, left) in [
         (vec![], 0, 512, true),
@@ -77,7 +77,7 @@ fn what_does_not_fit_is_left_out_and_told() {
 }
 
 #[test]
-fn what_is_no_query_is_refused_or_not_heard() {
+fn invalid_queries_are_refused_or_ignored() {
     let good = query("web", A, &[], 0);
     let with = |at: usize, byte: u8| {
         let mut packet = good.clone();
@@ -105,7 +105,7 @@ fn what_is_no_query_is_refused_or_not_heard() {
 }
 
 #[test]
-fn a_kept_reply_grows_older() {
+fn aging_lowers_the_ttl() {
     let packet = query("example.org", A, &edns(1_232, 0), 1);
     let query = must(&packet);
     let mut reply = query.answer(&Answer::Addresses(vec![[192, 0, 2, 1].into()]), 60, 512);
@@ -119,7 +119,7 @@ fn a_kept_reply_grows_older() {
 }
 
 #[test]
-fn addresses_are_read_backwards() {
+fn reverse_names_are_parsed() {
     assert_eq!(reversed("4.3.2.10.in-addr.arpa"), Some([10, 2, 3, 4].into()));
     for bad in ["3.2.10.in-addr.arpa", "5.4.3.2.10.in-addr.arpa", "x.3.2.10.in-addr.arpa", "web"] {
         assert_eq!(reversed(bad), None);
@@ -128,7 +128,7 @@ fn addresses_are_read_backwards() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_survived(
+    fn arbitrary_bytes_do_not_panic(
         id in any::<u16>(),
         counts in prop::collection::vec(0u8..3, 4),
         body in prop::collection::vec(prop_oneof![Just(0u8), Just(0xc0), 0u8..5, any::<u8>()], 0..80),
@@ -157,7 +157,7 @@ proptest! {
     }
 
     #[test]
-    fn a_name_that_is_read_travels_back(labels in prop::collection::vec("[a-z0-9_-]{1,20}", 1..8)) {
+    fn names_round_trip(labels in prop::collection::vec("[a-z0-9_-]{1,20}", 1..8)) {
         let name = labels.join(".");
         prop_assert_eq!(name_text(&wire_name(&name)), Some(name));
     }

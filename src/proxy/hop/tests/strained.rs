@@ -1,13 +1,13 @@
-//! Peers that refuse, do not listen or are about to leave.
+//! Tests the tunnel against peers that refuse, stop reading or shut down.
 
 use nix::sys::socket::{Shutdown, shutdown};
 
 use super::*;
 use crate::proxy::hop::serve::JUDGED_US;
 
-/// With TLS 1.3 who calls is through before the other side has judged.
+/// In TLS 1.3 the client finishes its handshake before the server has verified it.
 #[test]
-fn a_node_that_is_refused_by_another_calls_it_less_and_less() {
+fn rejected_node_backs_off() {
     for (proved, again_at_once) in [(false, false), (true, true)] {
         let (mut near, far) = link();
         let mut engine = engine();
@@ -29,7 +29,7 @@ fn a_node_that_is_refused_by_another_calls_it_less_and_less() {
 }
 
 #[test]
-fn who_asks_and_does_not_take_the_answers_is_heard_no_more() {
+fn peer_that_does_not_read_responses_gets_backpressure() {
     let (mut near, mut far) = link();
     let mut engine = engine();
     far.stage = Stage::Idle;
@@ -45,8 +45,8 @@ fn who_asks_and_does_not_take_the_answers_is_heard_no_more() {
     assert!(refused, "its answers are kept without end");
 }
 
-/// A client of a service whose only task is on the other node. To that there are so many free links, whose other
-/// ends are given back, and new ones get no answer.
+/// An engine with one client of a service whose only task is remote. It has `free` idle links,
+/// whose far ends are returned. New links get no response.
 fn calling(free: usize) -> (Engine, TcpListener, Vec<Link>) {
     let mut engine = engine();
     assert!(engine.identify(identities()[0].clone()));
@@ -72,18 +72,18 @@ fn calling(free: usize) -> (Engine, TcpListener, Vec<Link>) {
     (engine, silent, far)
 }
 
-/// As while the proxy there makes room for the next one.
+/// This happens while the remote proxy hands over to its successor.
 #[test]
-fn who_waited_for_a_node_that_cannot_be_reached_is_kept_for_a_while() {
+fn flow_keeps_waiting_for_an_unreachable_node() {
     let (mut engine, _silent, _) = calling(0);
     let link = engine.hop.links.keys()[0];
     engine.link_event(link, EpollFlags::EPOLLHUP);
     assert_eq!(engine.flows.len(), 1);
 }
 
-/// Its node has lost its power and is back: each link tells only when it is used.
+/// After the peer's power cut, a link is only found dead when it is used.
 #[test]
-fn a_pool_of_dead_links_costs_no_client() {
+fn dead_link_pool_does_not_fail_the_client() {
     let (mut engine, _silent, far) = calling(8);
     drop(far);
     let flow = engine.flows.keys()[0];
@@ -110,7 +110,7 @@ fn a_link_that_has_outlived_its_certificate_gets_no_stream() {
 }
 
 #[test]
-fn the_last_bytes_of_a_source_that_has_failed_are_followed_by_no_end() {
+fn failed_source_sends_no_fin() {
     for dead in [false, true] {
         let ((mut near, mut far), (source, task)) = (link(), socket::pair().unwrap());
         write(&task, b"half an answer");
