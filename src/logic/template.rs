@@ -1,7 +1,8 @@
-//! Go templates in env, hostname and mounts of a service, as far as swarm's documentation goes.
+//! Expands Go templates in a service's env, hostname and mounts. Supports the subset that Swarm
+//! documents.
 //!
 //! An action is one field of the context, or `index` of a label map. Everything else (pipes,
-//! conditions, variables) is refused when the service is made, with Docker's text.
+//! conditions, variables) is rejected at service creation with Docker's error message.
 
 mod files;
 
@@ -13,10 +14,10 @@ use crate::model::node::NodeDescription;
 use crate::model::service::{ContainerSpec, MountKind};
 use crate::model::task::Task;
 
-/// Longest text that a template may grow to.
+/// Maximum size of an expanded template.
 pub const EXPANDED_BYTES_MAX: usize = 64 << 10;
 
-/// What Go's trim markers take away.
+/// The whitespace that Go's trim markers remove.
 const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// Why a template cannot be expanded.
@@ -28,13 +29,13 @@ pub enum TemplateError {
     /// Nothing between the braces.
     #[error("template: expansion:1: missing value for command")]
     Empty,
-    /// A word that is neither a field nor a known function.
+    /// An identifier that is neither a field nor a known function.
     #[error("template: expansion:1: function \"{0}\" not defined")]
     Function(String),
     /// A field that the context does not have.
     #[error("template: expansion:1: executing \"expansion\" at <{0}>: can't evaluate field {0}")]
     Field(String),
-    /// Something that is legal in Go and not taken here.
+    /// Syntax that Go accepts but skep does not support.
     #[error("template: expansion:1: unexpected \"{0}\" in operand")]
     Operand(String),
     /// `secret` or `config` names a target that the service does not have.
@@ -45,21 +46,20 @@ pub enum TemplateError {
     Long,
 }
 
-/// What templates may name.
+/// The data that templates can reference.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
-    /// The task.
     pub task: &'a Task,
-    /// Its node.
+    /// The task's node.
     pub node: NodeId,
-    /// What that node says of itself.
+    /// That node's description.
     pub description: &'a NodeDescription,
 }
 
-/// Replaces the actions in `text`. Without a context it only checks them.
+/// Expands the actions in `text`. Without a context, only validates them.
 ///
 /// # Errors
-/// With Docker's text for what is no template.
+/// Returns Docker's error for an invalid template.
 pub fn expand(text: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
     let value = |action| value(action, context).map(|text| text.into_bytes().into());
     let bytes = expand_with(text, EXPANDED_BYTES_MAX, value).map_err(|(_offset, error)| error)?;
@@ -82,7 +82,7 @@ fn expand_with<'a>(
         let action = &inner[..end];
         let trim_left = action.starts_with("- ");
         let trim_right = action.ends_with(" -");
-        // Only what stands in the template is trimmed, not what an action gave.
+        // Trim only literal text, not the output of an action.
         let literal = if trim_left { literal.trim_end_matches(SPACES) } else { literal };
         out.extend_from_slice(literal.as_bytes());
         let action = action.strip_prefix("- ").unwrap_or(action);
@@ -141,7 +141,7 @@ fn value(action: &str, context: Option<&Context<'_>>) -> Result<String, Template
 
 fn label(key: &str, context: Option<&Context<'_>>) -> String {
     let value = context.and_then(|context| context.task.service_labels.get(key));
-    // Go prints a key that is not there in a map of strings as nothing.
+    // Go prints a missing key of a string map as an empty string.
     value.cloned().unwrap_or_default()
 }
 
@@ -165,7 +165,7 @@ fn field(name: &str, context: Option<&Context<'_>>) -> Result<String, TemplateEr
     Ok(context.map(read).unwrap_or_default())
 }
 
-/// Docker shows the machine's word here, not Go's.
+/// Converts Go's architecture name to the `uname` name, which Docker uses here.
 fn go_arch(arch: &str) -> &str {
     match arch {
         "amd64" => "x86_64",
@@ -184,10 +184,10 @@ pub fn task_name(task: &Task) -> String {
     }
 }
 
-/// The container with its templates replaced; only checked without a context.
+/// Expands the templates in a container spec. Without a context, only validates them.
 ///
 /// # Errors
-/// With the text that Docker answers a create with.
+/// Returns the message with which Docker rejects the service creation.
 pub fn expand_container(
     container: &ContainerSpec,
     context: Option<&Context<'_>>,
@@ -224,7 +224,7 @@ pub fn expand_container(
     Ok(container)
 }
 
-/// A value in an error: quoted, and cut where it is too long to be read.
+/// Quotes a value for an error message and truncates it if it is long.
 fn shown(text: &str) -> String {
     const CHARS_MAX: usize = 100;
     match text.char_indices().nth(CHARS_MAX) {

@@ -1,4 +1,4 @@
-//! The cluster itself: one object that holds what is true of all nodes.
+//! The cluster object, which holds the cluster-wide settings.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,43 +14,41 @@ pub const FEATURE_LEVEL: u32 = 3;
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// The cluster's id.
     pub id: ClusterId,
-    /// Version and times.
+    /// Version and timestamps.
     pub meta: Meta,
-    /// `default`.
+    /// Always `default`.
     pub name: String,
-    /// Labels.
     pub labels: Labels,
     /// Finished tasks kept for each slot; negative keeps all.
     pub task_history_limit: i64,
-    /// Blocks from which networks get their subnets.
+    /// Address pools from which networks get their subnets.
     pub pools: Vec<Subnet>,
     /// Prefix length of a network's subnet.
     pub subnet_prefix: u8,
-    /// Raised when a lost majority is given up; a worker refuses what is of a lower one.
+    /// Incremented on forced recovery from quorum loss. Workers reject assignments from a lower
+    /// epoch.
     pub epoch: u64,
-    /// Shapes of records that all managers read; raised when all of them know a higher one, never
-    /// lowered.
+    /// The record format level that all managers can read. Raised once all support a higher one,
+    /// and never lowered.
     pub feature_level: u32,
-    /// Running tasks may be moved when nodes come or change, so that each has its share; swarm
-    /// never does.
+    /// Whether running tasks may be moved to even out the load when nodes join or change. Swarm
+    /// never does this.
     pub rebalance: bool,
 }
 
-/// What the user may change of the cluster.
+/// The user-editable cluster settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// Labels.
     pub labels: Labels,
     /// Finished tasks kept for each slot; negative keeps all.
     pub task_history_limit: i64,
-    /// Running tasks may be moved when nodes come or change.
+    /// Whether running tasks may be moved when nodes join or change.
     pub rebalance: bool,
 }
 
 impl Cluster {
-    /// What the user wants of it.
+    /// The user-editable settings.
     #[must_use]
     pub fn spec(&self) -> ClusterSpec {
         let Self { labels, task_history_limit, rebalance, .. } = self;
@@ -62,16 +60,18 @@ impl Cluster {
     }
 }
 
-/// What the user may say of a new cluster and its first node. Not kept: it is in both from then on.
+/// Bootstrap options for a new cluster and its first node. Not stored separately: they are copied
+/// into those two objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Founding {
     /// Whether tasks may run on the first node.
     pub availability: Availability,
     /// Finished tasks kept for each slot, negative keeps all; swarm's default when absent.
     pub task_history_limit: Option<i64>,
-    /// Running tasks may be moved when nodes come or change.
+    /// Whether running tasks may be moved when nodes join or change.
     pub rebalance: bool,
-    /// Blocks from which networks get their subnets; chosen by the founder's routes when empty.
+    /// Address pools from which networks get their subnets. If empty, they are chosen based on the
+    /// first node's routes.
     pub pools: Vec<Subnet>,
     /// Prefix length of a network's subnet; swarm's default when absent.
     pub subnet_prefix: Option<u8>,

@@ -1,9 +1,9 @@
-//! What makes a cluster one: its root with its key, the join tokens' secrets, the gossip's keys.
+//! The cluster's trust material: root CA and key, join token secrets and gossip keys.
 //!
-//! It is kept in the store as one resource, so it is on every manager and in every snapshot, sealed
-//! with the log. Here are only shape and codec; `host::pki` gives the bytes their meaning.
+//! It is stored as one resource, so it is on every manager and in every snapshot, encrypted like
+//! the log. This module has only the type and its codec; `host::pki` interprets the bytes.
 //!
-//! **Invariant:** nothing secret of it is in its `Debug`.
+//! **Invariant:** its `Debug` output contains no secrets.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,46 +15,47 @@ use crate::base::time::{Span, Wall};
 /// The resource's kind.
 pub const RESOURCE_KIND: &str = "trust";
 
-/// Its name.
+/// The resource's name.
 pub const RESOURCE_NAME: &str = "cluster";
 
-/// The largest record, in bytes.
+/// Maximum size of the record, in bytes.
 pub const CLUSTER_TRUST_BYTES_MAX: usize = 64 << 10;
 
-/// Roots that are trusted at a time: one issues, and one before or after it, or both.
+/// Maximum number of trusted roots: the issuing one, plus a previous one, a next one or both.
 pub const ROOTS_MAX: usize = 3;
 
-/// Removed nodes that are remembered; the oldest is forgotten when one more is removed. What it could
-/// do with its certificate ends with that.
+/// Maximum number of revoked nodes; the oldest is dropped first. A dropped node's certificate is
+/// usable only until it expires.
 pub const REMOVED_MAX: usize = 1_024;
 
-/// The first one did not have `next`, `renew_since` and `removed`.
+/// Version 1 lacked `next_key`, `renew_since` and `removed`.
 const VERSION: u16 = 2;
 
-/// The record.
+/// The stored trust record.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterTrust {
-    /// Roots that are trusted (DER), the one that issues first.
+    /// Trusted root certificates (DER), the issuing one first.
     pub roots: Vec<Vec<u8>>,
     /// The issuing root's key (PKCS#8).
     pub key: Vec<u8>,
-    /// Who says this joins as a worker.
+    /// The secret of the worker join token.
     pub worker_secret: u128,
-    /// Who says this joins as a manager.
+    /// The secret of the manager join token.
     pub manager_secret: u128,
-    /// Keys of the gossip, the one to seal with first.
+    /// Gossip keys. The first is used for encryption.
     pub gossip_keys: Vec<[u8; 32]>,
-    /// Life of a node's certificate.
+    /// Lifetime of a node certificate.
     pub life: Span,
-    /// The key of the last root (PKCS#8) while nodes learn to trust that one; then it issues.
+    /// The key (PKCS#8) of the last root, while that root is being distributed to nodes and does
+    /// not issue yet.
     pub next_key: Option<Vec<u8>>,
-    /// Certificates that are not newer than this are to be renewed.
+    /// Certificates issued at or before this time must be renewed.
     pub renew_since: Wall,
-    /// Nodes that were removed, the last one last: their certificates are void.
+    /// Removed nodes, oldest first. Their certificates are revoked.
     pub removed: Vec<NodeId>,
 }
 
-/// The first version.
+/// Version 1 of the record.
 #[derive(Deserialize)]
 struct First {
     roots: Vec<Vec<u8>>,
@@ -83,8 +84,7 @@ impl From<First> for ClusterTrust {
 }
 
 impl ClusterTrust {
-    /// As what a secret lets a machine join; `None` for one that is not, or not any more, valid.
-    /// Takes the same time for each.
+    /// The role that a join secret grants, or `None` if it is invalid. Runs in constant time.
     #[must_use]
     pub const fn role_of(&self, secret: u128) -> Option<Role> {
         let (worker, manager) = (self.worker_secret ^ secret, self.manager_secret ^ secret);
@@ -95,7 +95,7 @@ impl ClusterTrust {
         }
     }
 
-    /// The secret that lets a machine join as this.
+    /// The join secret for a role.
     #[must_use]
     pub const fn secret(&self, role: Role) -> u128 {
         match role {
@@ -104,15 +104,15 @@ impl ClusterTrust {
         }
     }
 
-    /// Whether the root is being replaced.
+    /// Whether a root rotation is in progress.
     #[must_use]
     pub const fn is_rotating(&self) -> bool {
         self.roots.len() > 1
     }
 
-    /// A root that nodes learn to trust from now on, and its key. It issues after
-    /// [`Self::issue_from_next`]. One that was on its way already is given up; one that has issued is
-    /// trusted on: nodes hang on it. False when these are too many already.
+    /// Adds a new trusted root and its key. It issues certificates after [`Self::issue_from_next`].
+    /// A pending root that never issued is discarded, while roots that have issued stay trusted
+    /// because nodes depend on them. Returns false if there are already too many.
     #[must_use]
     pub fn begin_rotation(&mut self, root: Vec<u8>, key: Vec<u8>, now: Wall) -> bool {
         if self.next_key.is_some() {
@@ -126,7 +126,7 @@ impl ClusterTrust {
         true
     }
 
-    /// All nodes trust the next root: it issues from now on, and the one before is trusted still.
+    /// Makes the next root the issuer, once all nodes trust it. The previous root stays trusted.
     pub fn issue_from_next(&mut self, now: Wall) {
         if let Some(key) = self.next_key.take() {
             self.roots.rotate_right(1);
@@ -134,14 +134,14 @@ impl ClusterTrust {
         }
     }
 
-    /// All nodes have certificates of the root that issues: the one before is trusted no more.
+    /// Drops the previous roots, once all nodes have certificates from the issuing one.
     pub fn end_rotation(&mut self) {
         if self.next_key.is_none() {
             self.roots.truncate(1);
         }
     }
 
-    /// A node was removed.
+    /// Revokes the certificate of a removed node.
     pub fn remove(&mut self, node: NodeId) {
         self.removed.retain(|it| *it != node);
         let excess = (self.removed.len() + 1).saturating_sub(REMOVED_MAX);
@@ -149,18 +149,18 @@ impl ClusterTrust {
         self.removed.push(node);
     }
 
-    /// For the store.
+    /// Encodes the record for the store.
     ///
     /// # Errors
-    /// When it is above [`CLUSTER_TRUST_BYTES_MAX`].
+    /// Fails if it exceeds [`CLUSTER_TRUST_BYTES_MAX`].
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         wire::encode(Kind::CLUSTER_TRUST, VERSION, self, CLUSTER_TRUST_BYTES_MAX)
     }
 
-    /// From the store.
+    /// Decodes a stored record.
     ///
     /// # Errors
-    /// When this release does not know its version, or it has another shape.
+    /// Fails if the version is unknown or the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (frame, _rest) = wire::split(bytes, CLUSTER_TRUST_BYTES_MAX)?;
         if frame.version == 1 {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_is_frozen_and_shows_no_secret() {
+    fn encoding_is_frozen_and_debug_hides_secrets() {
         let trust = trust();
         let bytes = trust.encode().unwrap();
         expect_test::expect_file!["../../tests/data/wire/cluster-trust-2.hex"]
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_version_is_read() {
+    fn version_1_is_decoded() {
         let told = trust();
         let first = (
             &told.roots,
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_is_trusted_before_it_issues_and_the_old_one_longer_than_it_does() {
+    fn rotation_trusts_new_root_before_issuing_and_drops_old_root_last() {
         let (old, new) = (vec![1, 2], vec![3]);
         let mut trust = ClusterTrust { next_key: None, ..trust() };
         assert!(trust.begin_rotation(vec![9], vec![99], Wall(4)));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_that_nodes_hang_on_is_trusted_through_the_next_rotation() {
+    fn root_still_in_use_stays_trusted_through_the_next_rotation() {
         let mut trust = ClusterTrust { roots: vec![vec![1]], next_key: None, ..trust() };
         assert!(trust.begin_rotation(vec![2], vec![], Wall(1)));
         trust.issue_from_next(Wall(2));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_removed_nodes_are_remembered() {
+    fn removed_node_list_is_bounded() {
         let mut trust = ClusterTrust { removed: Vec::new(), ..trust() };
         for node in 0..=1_024 {
             trust.remove(NodeId::new(node));

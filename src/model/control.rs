@@ -1,9 +1,9 @@
 //! The messages between the daemon and the proxy, and between an old proxy and a new one.
 //!
-//! One packet of a seqpacket socket is one message: kind (u8), version (u8), length (u32, little
+//! Each packet of the seqpacket socket is one message: kind (u8), version (u8), length (u32, little
 //! endian), then that many bytes of postcard. Released formats are frozen and [`schema`] extends
-//! them; `tests/data/wire/control-v*.txt` hold the bytes. A message that does not decode, in full and
-//! with nothing left over, ends the connection: nothing in it is believed.
+//! them; `tests/data/wire/control-v*.txt` hold the bytes. A message that does not decode exactly,
+//! with no trailing bytes, is discarded and closes the connection.
 
 use std::fmt;
 
@@ -26,86 +26,87 @@ pub const VERSION: u8 = 2;
 /// The low bits of the version identify the layout. The others hold the feature level minus one.
 const LAYOUT_BITS: u8 = 3;
 
-/// Kind, version and length.
+/// Header size: kind, version and length.
 pub const HEAD_BYTES: usize = 6;
 
-/// No packet is longer. One listener with all its backends fits.
+/// Maximum packet size. One listener with all its backends fits.
 pub const PACKET_BYTES_MAX: usize = 64 * 1024;
 
-/// Listeners' sockets handed over with one packet; the kernel takes 253.
+/// Maximum listening sockets handed over per packet; the kernel's limit is 253.
 pub const HANDED_MAX: usize = 128;
 
-/// Removed nodes that a proxy is told: those removed last.
+/// Maximum number of removed nodes sent to a proxy; the most recent ones are sent.
 pub const REMOVED_MAX: usize = 2_048;
 
-/// Nodes whose counters are told; they fit into one packet.
+/// Maximum number of nodes in a counters response, so that it fits into one packet.
 pub const PEERS_MAX: usize = 1_000;
 
-/// Characters of a build's name.
+/// Maximum length of a build name.
 pub const BUILD_CHARS_MAX: usize = 64;
 
-/// What is said on the control socket.
+/// A message on the control socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Daemon to proxy, first: who asks.
+    /// Daemon to proxy: starts the handshake.
     Hello(Hello),
-    /// Proxy to daemon: who answers and what it holds.
+    /// Proxy to daemon: the handshake response.
     Welcome(Welcome),
     /// Daemon to proxy, or old proxy to new: a part of a table or of a delta.
     Change(Change),
-    /// Proxy to daemon: the table is in force, apart from these ports.
+    /// Proxy to daemon: the table is applied, except for the listed ports.
     Applied(Applied),
-    /// Proxy to daemon: nothing was done, and why.
+    /// Proxy to daemon: the request was rejected.
     Refused(Refused),
-    /// Daemon to proxy: tell the counters.
+    /// Daemon to proxy: requests the counters.
     Query,
     /// Proxy to daemon: a part of the counters.
     Stats(Stats),
-    /// Daemon to proxy: end.
+    /// Daemon to proxy: exit.
     Shutdown(Shutdown),
-    /// Proxy to daemon: it ends.
+    /// Proxy to daemon: the proxy is exiting.
     Bye,
-    /// New proxy to old: give me your sockets.
+    /// New proxy to old: requests the listening sockets.
     TakeOver(Hello),
-    /// Old proxy to new: these sockets travel with this packet.
+    /// Old proxy to new: describes the sockets attached to this packet.
     Handed(Handed),
-    /// New proxy to old: I listen, stop accepting and end when your connections have.
+    /// New proxy to old: the new proxy is listening, so stop accepting and exit once drained.
     TookOver,
-    /// Daemon to proxy, or old proxy to new: what this node proves itself with to other proxies.
+    /// Daemon to proxy, or old proxy to new: this node's credentials for connections to other
+    /// proxies.
     Identity(Identity),
-    /// Daemon to proxy: tell about the other nodes.
+    /// Daemon to proxy: requests the per-node counters.
     PeersQuery,
-    /// Proxy to daemon: what it counted of them.
+    /// Proxy to daemon: the per-node counters.
     Peers(Peers),
 }
 
-/// Who is on the other side.
+/// Identifies the sender.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// Name of the build; when it differs the daemon starts a new proxy that takes over.
     pub build: String,
 }
 
-/// What a proxy is and holds.
+/// The proxy's handshake response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Name of its build.
+    /// The proxy's build name.
     pub build: String,
-    /// Its process.
+    /// The proxy's process id.
     pub pid: u32,
-    /// Version of the table in force, 0 before the first.
+    /// Version of the current table, 0 before the first.
     pub version: u64,
 }
 
-/// A part of a table (`full`) or of what changed since the version `base`. Takes effect as a whole
-/// when the last part is there.
+/// One part of a full table (`full`) or of a delta from version `base`. The change is applied
+/// atomically when the last part arrives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// The listeners not named are gone.
+    /// This is a full table: listeners that it does not list are closed.
     pub full: bool,
-    /// The version this is a delta to; means nothing when `full`.
+    /// The version that the delta applies to; ignored when `full`.
     pub base: u64,
-    /// The version after it.
+    /// The resulting version.
     pub version: u64,
     /// Which part this is, from 0.
     pub part: u32,
@@ -117,32 +118,30 @@ pub struct Change {
     pub remove: Vec<ListenKey>,
     /// Overlay routes to add or to change.
     pub overlay_set: Vec<OverlayRoute>,
-    /// Overlay routes to forget.
+    /// Overlay routes to remove.
     pub overlay_remove: Vec<OverlayKey>,
 }
 
-/// A table is in force.
+/// Confirms that a table is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// Its version.
+    /// The table's version.
     pub version: u64,
     /// Ports that could not be opened, at most [`Applied::ERRORS_MAX`] of them.
     pub errors: Vec<PortError>,
-    /// How many more there are.
+    /// The number of further errors that are not listed.
     pub omitted: u32,
 }
 
 impl Applied {
-    /// Ports named in one answer.
+    /// Maximum number of ports listed in one response.
     pub const ERRORS_MAX: usize = 512;
 }
 
-/// A port that is not open although it should be.
+/// A port that could not be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortError {
-    /// Which.
     pub key: ListenKey,
-    /// Why.
     pub fault: PortFault,
 }
 
@@ -153,14 +152,14 @@ pub enum PortFault {
     InUse,
     /// The host does not have this address.
     NoSuchAddress,
-    /// The kernel forbids it.
+    /// Permission denied.
     Forbidden,
-    /// Anything else, by its error number.
+    /// Any other error, by errno.
     Errno(i32),
 }
 
 impl fmt::Display for PortError {
-    /// The sentence a user sees.
+    /// The message for the user.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = self.key;
         match self.fault {
@@ -181,23 +180,22 @@ impl fmt::Display for PortError {
     }
 }
 
-/// Nothing was done.
+/// A rejection. The request had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    /// Why.
     pub reason: Reason,
-    /// The version of the table in force.
+    /// The version of the current table.
     pub version: u64,
 }
 
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
-    /// The delta is to another version than the one in force: send the whole table.
+    /// The delta's base is not the current version. The sender must send the full table.
     OtherVersion,
-    /// The message does not decode or a listener in it is not legal.
+    /// The message does not decode or contains an invalid listener.
     Malformed,
-    /// This proxy is being taken over or drains.
+    /// This proxy is being replaced or is draining.
     Leaving,
     /// Too many control connections.
     Busy,
@@ -221,9 +219,9 @@ pub struct Stats {
     pub part: u32,
     /// How many parts there are.
     pub parts: u32,
-    /// Of the whole process.
+    /// Process-wide counters.
     pub totals: Totals,
-    /// Of each listener.
+    /// Per-listener counters.
     pub routes: Vec<RouteStats>,
 }
 
@@ -232,11 +230,11 @@ pub struct Stats {
 pub struct Totals {
     /// TCP connections that are open.
     pub flows: u64,
-    /// UDP clients that are remembered.
+    /// Active UDP sessions.
     pub sessions: u64,
     /// Times accepting paused because a limit was reached.
     pub pauses: u64,
-    /// Times a flow began to be spliced.
+    /// Times a flow switched to splicing.
     pub spliced: u64,
     /// Control messages that were refused.
     pub refused: u64,
@@ -245,11 +243,10 @@ pub struct Totals {
 /// Counters of one listener since it was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteStats {
-    /// Which.
     pub key: ListenKey,
     /// Why it is not open, when it is not.
     pub fault: Option<PortFault>,
-    /// Open connections or remembered UDP clients.
+    /// Open connections or active UDP sessions.
     pub active: u64,
     /// Connections accepted or UDP clients seen.
     pub total: u64,
@@ -259,12 +256,12 @@ pub struct RouteStats {
     pub bytes_out: u64,
     /// Dials that failed.
     pub dial_failures: u64,
-    /// Clients reset (or datagrams dropped) because no task answered.
+    /// Clients reset (or datagrams dropped) because no task responded.
     pub unserved: u64,
 }
 
-/// What this node proves itself with, and whom it trusts. The key is secret: it is told over the
-/// socket of the exec root, and never written.
+/// This node's TLS credentials and trust roots. The private key is sent only over the socket in the
+/// exec root and is never written to disk.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The node's certificate (DER).
@@ -273,7 +270,7 @@ pub struct Identity {
     pub key: Vec<u8>,
     /// The roots that are trusted (DER).
     pub roots: Vec<Vec<u8>>,
-    /// Nodes that were removed, at most [`REMOVED_MAX`], whatever their certificates say.
+    /// Removed nodes, at most [`REMOVED_MAX`]. They are rejected even with a valid certificate.
     pub removed: Vec<NodeId>,
 }
 
@@ -283,67 +280,66 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The counters of the hop between nodes.
+/// The counters of the tunnels between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peers {
     /// At most [`PEERS_MAX`].
     pub peers: Vec<PeerStats>,
 }
 
-/// What a proxy has with the one of another node.
+/// Tunnel counters for one remote node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStats {
-    /// The node.
     pub node: NodeId,
-    /// Streams that tasks there accepted since this proxy began.
+    /// Streams that its tasks accepted since this proxy started.
     pub accepted: u64,
-    /// Streams to tasks there that are open or being opened.
+    /// Streams to its tasks that are open or opening.
     pub streams: u64,
-    /// Connections to it, free ones too.
+    /// Outgoing connections, including idle ones.
     pub links: u64,
-    /// Connections from it.
+    /// Incoming connections.
     pub served: u64,
 }
 
-/// End of the proxy.
+/// A request for the proxy to exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shutdown {
-    /// Close the listeners and wait for the connections to end; otherwise they are cut.
+    /// Close the listeners and wait for open connections to finish, instead of aborting them.
     pub drain: bool,
 }
 
-/// Sockets that travel with the packet, in this order. The first packet's first descriptor is the
-/// lock of the exec root and has no key; what follows the sockets of the last packet are connections
-/// to proxies that drain already.
+/// Describes the sockets attached to the packet, in order. The first descriptor of the first packet
+/// is the exec root's lock and has no key. In the last packet, descriptors after the sockets are
+/// connections to proxies that are already draining.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handed {
     /// Which part this is, from 0.
     pub part: u32,
     /// How many parts there are.
     pub parts: u32,
-    /// Of which listener each socket is.
+    /// The listener of each socket.
     pub keys: Vec<ListenKey>,
 }
 
-/// Why a packet is not a message.
+/// Why a packet cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadMessage {
-    /// Shorter than a head.
+    /// Shorter than the header.
     #[error("a control message of {0} bytes is too short")]
     Short(usize),
     /// Longer than [`PACKET_BYTES_MAX`].
     #[error("a control message of {0} bytes is too long")]
     Long(usize),
-    /// A kind nobody knows.
+    /// An unknown kind.
     #[error("control message of unknown kind {0}")]
     Kind(u8),
-    /// A version this build does not speak.
+    /// A version that this build does not support.
     #[error("control message of version {0}, this build speaks {VERSION}")]
     Version(u8),
-    /// The length in the head is not the packet's.
+    /// The length in the header does not match the packet.
     #[error("control message tells another length than it has")]
     Length,
-    /// The bytes are not that message.
+    /// The body is invalid for its kind.
     #[error("control message of kind {0} is malformed")]
     Body(u8),
 }
@@ -369,15 +365,15 @@ impl Message {
         }
     }
 
-    /// The version of this kind that is written.
+    /// The layout version written for this kind.
     const fn version(&self) -> u8 {
         if matches!(self, Self::Change(_)) { 2 } else { 1 }
     }
 
-    /// The packet.
+    /// Encodes the message as a packet.
     ///
     /// # Errors
-    /// When it would be longer than [`PACKET_BYTES_MAX`].
+    /// Fails if the packet would exceed [`PACKET_BYTES_MAX`].
     pub fn encode(&self) -> Result<Vec<u8>, BadMessage> {
         let body = match self {
             Self::Hello(body) | Self::TakeOver(body) => schema::encode(body, BASE_LEVEL),
@@ -407,10 +403,10 @@ impl Message {
         Ok(packet)
     }
 
-    /// Reads a packet.
+    /// Decodes a packet.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the packet is malformed or has an unsupported version.
     pub fn decode(packet: &[u8]) -> Result<Self, BadMessage> {
         if packet.len() > PACKET_BYTES_MAX {
             return Err(BadMessage::Long(packet.len()));
@@ -450,7 +446,7 @@ impl Message {
         if message.is_legal() { Ok(message) } else { Err(BadMessage::Body(kind)) }
     }
 
-    /// The limits that the types do not hold.
+    /// Checks the limits that the types do not enforce.
     fn is_legal(&self) -> bool {
         match self {
             Self::Hello(Hello { build })
@@ -477,7 +473,7 @@ impl Message {
     }
 }
 
-/// The whole of `body`, nothing left over.
+/// Decodes all of `body`, rejecting trailing bytes.
 fn read<T: DeserializeOwned>(kind: u8, level: u32, body: &[u8]) -> Result<T, BadMessage> {
     schema::decode(body, level).ok_or(BadMessage::Body(kind))
 }

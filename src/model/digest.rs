@@ -1,6 +1,6 @@
 //! A sha256 digest in the form `sha256:<64 hex digits>`: the name of a blob, a layer, an image.
 //!
-//! Only sha256 exists here; the other algorithms the image specification allows are refused.
+//! Only sha256 is supported; the other algorithms of the image specification are rejected.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Digest(pub [u8; 32]);
 
-/// Why a text is not a digest; the texts are Docker's.
+/// Why a string is not a valid digest. The messages match Docker's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadDigest {
     /// No `algorithm:hex`.
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trip_and_refusals() {
+    fn round_trip_and_parse_errors() {
         let text = format!("sha256:{}", "0123456789abcdef".repeat(4));
         let digest: Digest = text.parse().unwrap();
         assert_eq!(digest.to_string(), text);

@@ -1,5 +1,6 @@
-//! The `--dispatcher-heartbeat` setting. As in Docker, a node's tasks are replaced after three periods
-//! of silence. The setting does not change how often sessions ping, or when routing to a node stops.
+//! The `--dispatcher-heartbeat` setting. As in Docker, a node's tasks are replaced after three
+//! missed heartbeat periods. The setting does not change how often sessions ping, or when routing
+//! to a node stops.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ use crate::base::time::Span;
 /// The resource's kind in the store.
 pub const RESOURCE_KIND: &str = "dispatcher";
 
-/// Its name.
+/// The resource's name.
 pub const RESOURCE_NAME: &str = "cluster";
 
 /// The largest record, in bytes.
@@ -20,10 +21,10 @@ const VERSION: u16 = 1;
 /// The default and shortest period: the interval at which sessions ping.
 pub const HEARTBEAT_MIN: Span = Span::from_millis(400);
 
-/// The number of silent periods after which a node's tasks are replaced.
+/// The number of missed periods after which a node's tasks are replaced.
 const MISSED_HEARTBEATS: u64 = 3;
 
-/// The record.
+/// The stored dispatcher settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dispatcher {
     /// The heartbeat period.
@@ -37,24 +38,24 @@ impl Default for Dispatcher {
 }
 
 impl Dispatcher {
-    /// How long a node must be silent before its tasks are replaced.
+    /// How long a node must be unresponsive before its tasks are replaced.
     #[must_use]
     pub const fn replace_after(self) -> Span {
         Span::from_nanos(self.heartbeat.as_nanos().saturating_mul(MISSED_HEARTBEATS))
     }
 
-    /// For the store.
+    /// Encodes the record for the store.
     ///
     /// # Errors
-    /// Never for a record of this shape.
+    /// Cannot fail for this type.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         wire::encode(Kind::DISPATCHER, VERSION, self, RECORD_BYTES_MAX)
     }
 
-    /// From the store.
+    /// Decodes a stored record.
     ///
     /// # Errors
-    /// When this release does not know its version, or it has another shape.
+    /// Fails if the version is unknown or the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (frame, _rest) = wire::split(bytes, RECORD_BYTES_MAX)?;
         let stored: Self = frame.decode(Kind::DISPATCHER, VERSION)?;

@@ -1,4 +1,4 @@
-//! What the log holds: a request's preconditions and the objects it writes.
+//! Raft log entries: a request's preconditions and the objects it writes.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,13 +6,13 @@ use super::object::{Object, ObjectId};
 use crate::base::id::RequestId;
 use crate::base::time::Wall;
 
-/// Most objects one entry may write; a larger batch becomes several entries.
+/// Maximum number of changes per entry; a larger batch is split into several entries.
 pub const ENTRY_CHANGES_MAX: usize = 1_000;
 
-/// One entry of the log: all of it is applied, or none.
+/// One log entry, applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// A retried request is told its first answer.
+    /// Deduplicates retries, which get the first result.
     pub request: RequestId,
     /// Wall-clock time when it was proposed: becomes `created` and `updated`.
     pub time: Wall,
@@ -23,8 +23,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// It only takes away, or tells tasks to end: what gives a full disk room again. With a node goes the
-    /// word that its certificate is void.
+    /// Whether the entry only removes objects or stops tasks, which frees space on a full disk. A
+    /// node removal may also include the write that revokes its certificate.
     #[must_use]
     pub fn makes_room(&self) -> bool {
         let node = |change: &Change| matches!(change, Change::Remove(ObjectId::Node(_)));
@@ -37,23 +37,23 @@ impl Entry {
 /// What must hold for an entry to take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Precondition {
-    /// The object is there, at this version.
+    /// The object exists at this version.
     Version(ObjectId, u64),
-    /// No such object is there.
+    /// The object does not exist.
     Absent(ObjectId),
 }
 
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Makes or replaces an object; its index becomes the version.
+    /// Creates or replaces an object. The entry's index becomes its version.
     Put(Object),
-    /// Removes an object; one that is not there is no error.
+    /// Removes an object, if it exists.
     Remove(ObjectId),
 }
 
 impl Change {
-    /// It takes away, or tells a task to end.
+    /// Whether the change removes an object or stops a task.
     #[must_use]
     pub fn makes_room(&self) -> bool {
         match self {

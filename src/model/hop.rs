@@ -1,6 +1,6 @@
-//! What the proxies of two nodes say to each other: streams over port 7947.
+//! The tunnel protocol between the proxies of two nodes: streams over port 7947.
 //!
-//! A connection carries one stream at a time, always begun by who made the connection. Each frame is
+//! A connection carries one stream at a time, always opened by the side that dialed. Each frame is
 //! kind (u8), length (u16, little endian) and that many bytes:
 //!
 //! ```text
@@ -8,11 +8,12 @@
 //!         DATA … FIN | RESET ──▶   ◀── DATA … FIN | RESET    (each side ends its direction once)
 //! ```
 //!
-//! When both directions have ended the connection is free for the next stream. RESET also asks the
-//! other side to end, and may follow one's own FIN; answered to an OPEN that the caller gives up it is
-//! REFUSED. One that comes before the answer to an OPEN belongs to the stream before and means
-//! nothing. PING is sent back. The shapes are frozen (`tests/data/wire/hop-v1.txt`): OPEN begins with
-//! its version, and one that is not known is refused in a word that every version knows.
+//! Once both directions are closed, the connection is free for the next stream. RESET also asks the
+//! peer to close, and may follow the sender's own FIN. If the caller abandons an OPEN with RESET,
+//! the response is REFUSED. A RESET that arrives before the response to an OPEN belongs to the
+//! previous stream and is ignored. PING is echoed. The formats are frozen
+//! (`tests/data/wire/hop-v1.txt`): OPEN starts with its version, and an unknown version is refused
+//! with a code that every version understands.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,25 +23,26 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{NetworkId, TaskId};
 use crate::model::service::Protocol;
 
-/// Where proxies listen for proxies, TCP.
+/// The TCP port on which proxies accept tunnels.
 pub const PORT: u16 = 7_947;
 
-/// Where a proxy takes what tasks send to the cluster's own networks, at the gateway's address; TCP and UDP.
+/// The TCP and UDP port, at the gateway address, on which a proxy receives tasks' traffic to the
+/// cluster's networks.
 pub const MESH_PORT: u16 = 7_948;
 
-/// Kind and length.
+/// Header size: kind and length.
 pub const HEAD_BYTES: usize = 3;
 
-/// Bytes of DATA that are sent in one frame: with its head it fills one TLS record.
+/// Maximum DATA payload per frame. With its header, it fills one TLS record.
 pub const DATA_BYTES: usize = 16_384 - HEAD_BYTES;
 
-/// No OPEN is longer.
+/// Maximum size of an OPEN body.
 const OPEN_BYTES_MAX: usize = 192;
 
-/// The version of [`Open`] that is spoken.
+/// The supported version of [`Open`].
 const VERSION: u8 = 1;
 
-/// Frames that wait for their turn: a sound peer has at most four under way.
+/// Maximum number of queued control frames. A correct peer has at most four in flight.
 const SIGNALS_MAX: usize = 32;
 
 const OPEN: u8 = 1;
@@ -51,94 +53,91 @@ const FIN: u8 = 5;
 const RESET: u8 = 6;
 const PING: u8 = 7;
 
-/// Asks for a stream to a task.
+/// A request to open a stream to a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Open {
     /// The task that was chosen.
     pub task: TaskId,
-    /// Through what.
+    /// How the task is addressed.
     pub to: Through,
-    /// Who is at the other end, where the task is to know it.
+    /// The client's address, if the task needs it.
     pub client: Option<SocketAddr>,
-    /// What that one connected to, where the task is to be told.
+    /// The address that the client connected to, if the task needs it.
     pub asked: Option<SocketAddr>,
 }
 
-/// What makes a task reachable.
+/// How a task is addressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Through {
-    /// A port that its service publishes on every node: any member may ask.
+    /// A port that its service publishes on every node. Any cluster member may request it.
     Port {
         /// The published port.
         port: u16,
         /// TCP or UDP.
         protocol: Protocol,
     },
-    /// Its address on a network: only a node with a task on that network may ask.
+    /// Its address on a network. Only a node with a task on that network may request it.
     Network {
-        /// The network.
         network: NetworkId,
         /// The task's address on it.
         address: Ipv4Addr,
-        /// The port.
         port: u16,
         /// TCP or UDP.
         protocol: Protocol,
     },
 }
 
-/// Why there is no stream.
+/// Why a stream was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Another version of OPEN.
+    /// Unsupported OPEN version.
     Version,
-    /// The task is not here, or takes nothing new.
+    /// The task is not on this node or accepts no new connections.
     NoTask,
-    /// The task does not answer.
+    /// The task does not respond.
     NoAnswer,
-    /// The asking node has no task on that network, or is not known at all.
+    /// The requesting node is unknown or has no task on that network.
     NotOnNetwork,
     /// This node has too many connections.
     Full,
-    /// One that this version does not know.
+    /// A code that this version does not know.
     Other(u8),
 }
 
-/// What is told beside the bytes of a stream.
+/// A control frame: any frame other than DATA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// A stream is asked for; `None` is one of another version.
+    /// Requests a stream. `None` stands for an unsupported version.
     Open(Option<Open>),
-    /// There is one.
+    /// The stream is open.
     OpenOk,
-    /// There is none.
+    /// The stream was refused.
     Refused(Reason),
-    /// All bytes of this direction have come.
+    /// This direction is closed; all its data was sent.
     Fin,
-    /// The stream was cut.
+    /// The stream was aborted.
     Reset,
-    /// To be sent back.
+    /// The receiver echoes this frame.
     Ping,
 }
 
-/// The peer does not speak this.
+/// A protocol violation by the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadFrame {
-    /// A kind nobody knows.
+    /// An unknown frame kind.
     #[error("frame of unknown kind {0}")]
     Kind(u8),
-    /// A length that this kind never has.
+    /// An invalid length for the kind.
     #[error("frame of kind {kind} with {bytes} bytes")]
     Length {
-        /// The kind.
         kind: u8,
-        /// What its head says.
+        /// The length in the header.
         bytes: u16,
     },
-    /// The bytes are not what the kind holds.
+    /// The body is invalid for its kind.
     #[error("frame of kind {0} is malformed")]
     Body(u8),
-    /// More frames at once than any exchange has.
+    /// More queued control frames than any valid exchange has.
     #[error("too many frames at once")]
     Flood,
 }
@@ -164,7 +163,7 @@ impl Reason {
 }
 
 impl Signal {
-    /// Its frame.
+    /// Encodes the frame.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
@@ -184,7 +183,7 @@ impl Signal {
     }
 }
 
-/// The head of a frame of `bytes` bytes of DATA, at most [`DATA_BYTES`].
+/// The header of a DATA frame with `bytes` bytes of payload, at most [`DATA_BYTES`].
 #[must_use]
 pub fn data_head(bytes: usize) -> [u8; HEAD_BYTES] {
     head(DATA, bytes)
@@ -195,21 +194,21 @@ fn head(kind: u8, bytes: usize) -> [u8; HEAD_BYTES] {
     [kind, low, high]
 }
 
-/// Takes frames apart, wherever they were cut on their way.
+/// An incremental frame decoder that accepts input split at any point.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// Bytes of DATA that are still to come.
+    /// Remaining payload bytes of the current DATA frame.
     left: u16,
-    /// The beginning of a frame that is none of DATA.
+    /// A partly received header or control frame.
     part: Vec<u8>,
 }
 
 impl Decoder {
-    /// Takes what has come: the bytes of the stream go to `data`, the rest to `signals`. What is in
-    /// `data` came before each [`Signal::Fin`] and [`Signal::Reset`] that stands in `signals`.
+    /// Decodes received bytes: stream data goes to `data` and control frames to `signals`.
+    /// Everything in `data` precedes any [`Signal::Fin`] or [`Signal::Reset`] in `signals`.
     ///
     /// # Errors
-    /// When the peer does not speak this; the connection is then to be closed.
+    /// Fails on a protocol violation. The caller must then close the connection.
     pub fn take(
         &mut self,
         mut bytes: &[u8],

@@ -1,28 +1,29 @@
 //! Image references in Docker's grammar: `nginx`, `nginx:alpine`, `pi-1:5000/a/b:v1@sha256:…`.
 //!
-//! A [`Reference`] is always normalised: `nginx` is `docker.io/library/nginx`. What people see is
-//! the familiar form. Not here: what a reference points to (`host::images` asks for that).
-//! Invariants: [`Reference::parse`] of either shown form gives the same reference again; a name
-//! of 64 hex digits, which would be taken for an image id, is never a reference.
+//! A [`Reference`] is always normalised: `nginx` is `docker.io/library/nginx`. Users see the
+//! familiar form. `host::images` resolves references.
+//!
+//! **Invariants:** both forms round-trip through [`Reference::parse`]. A name of 64 hex digits is
+//! never a reference, because it would be mistaken for an image id.
 
 use std::fmt;
 use std::str::FromStr;
 
 use super::digest::{BadDigest, Digest};
 
-/// The registry of names that name none.
+/// The default registry.
 pub const DEFAULT_DOMAIN: &str = "docker.io";
 
-/// The tag of names that name none.
+/// The default tag.
 pub const DEFAULT_TAG: &str = "latest";
 
-/// The longest name, domain left out.
+/// Maximum length of a name, excluding the domain.
 pub const NAME_CHARS_MAX: usize = 255;
 
 /// The longest tag.
 pub const TAG_CHARS_MAX: usize = 128;
 
-/// The image that the program packs of itself; no registry is asked for it.
+/// The built-in image that skep builds from its own binary. It is never pulled.
 pub const HELLO_NAME: &str = "docker.io/skep/hello";
 
 const OFFICIAL_PREFIX: &str = "library/";
@@ -37,13 +38,13 @@ pub struct Reference {
     digest: Option<Digest>,
 }
 
-/// Why a text is not a reference; the texts are Docker's.
+/// Why a string is not a valid reference. The messages match Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadReference {
     /// It does not follow the grammar.
     #[error("invalid reference format")]
     Format,
-    /// Capitals in the name.
+    /// The name contains uppercase letters.
     #[error("invalid reference format: repository name ({0}) must be lowercase")]
     Uppercase(String),
     /// Looks like an image id.
@@ -52,7 +53,7 @@ pub enum BadReference {
     /// Longer than [`NAME_CHARS_MAX`].
     #[error("repository name must not be more than {NAME_CHARS_MAX} characters")]
     TooLong,
-    /// The digest after `@` is none.
+    /// The digest after `@` is invalid.
     #[error("{0}")]
     Digest(BadDigest),
 }
@@ -174,7 +175,7 @@ impl Reference {
         self
     }
 
-    /// Whether this names the image that the program packs of itself.
+    /// Whether this names the built-in image, [`HELLO_NAME`].
     #[must_use]
     pub fn is_hello(&self) -> bool {
         self.name() == HELLO_NAME
@@ -219,8 +220,8 @@ impl FromStr for Reference {
     }
 }
 
-/// Docker's rule for where the domain ends: the first component is one when it is `localhost`,
-/// has a dot, a colon or a capital.
+/// Splits off the domain by Docker's rule: the first component is a domain if it is `localhost` or
+/// contains a dot, a colon or an uppercase letter.
 fn split_domain(text: &str) -> (String, String) {
     let Some((first, rest)) = text.split_once('/') else {
         return (DEFAULT_DOMAIN.to_owned(), format!("{OFFICIAL_PREFIX}{text}"));
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_normalised_and_shown_familiar() {
+    fn names_are_normalised_and_displayed_in_familiar_form() {
         let hex = "a1".repeat(32);
         for (text, want, familiar) in [
             ("nginx", "docker.io/library/nginx", "nginx"),
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_dockers_words() {
+    fn parse_errors_match_dockers_messages() {
         let hex = "a1".repeat(32);
         let check = |text: &str, want: &str| {
             assert_eq!(Reference::parse(text).unwrap_err().to_string(), want, "{text}");
@@ -376,7 +377,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_parses_round_trips_in_both_forms(
+        fn valid_references_round_trip_in_both_forms(
             text in "([a-zA-Z0-9.:-]{1,12}/)?[a-z0-9._/-]{1,24}(:[A-Za-z0-9_.-]{1,8})?(@sha256:[0-9a-f]{64})?"
         ) {
             if let Ok(reference) = Reference::parse(&text) {
@@ -389,7 +390,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_it_panic(text in "\\PC{0,40}") {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,40}") {
             if let Ok(reference) = Reference::parse(&text) {
                 prop_assert_eq!(&Reference::parse(&reference.canonical()).unwrap(), &reference);
             }

@@ -1,15 +1,15 @@
-//! The join token: `SWMTKN-1-<digest of the root>-<secret>`, in swarm's form.
+//! The join token: `SWMTKN-1-<root CA digest>-<secret>`, in Swarm's format.
 //!
-//! The digest pins the cluster's root certificate, so that a joining node knows whom it talks to
-//! before it tells the secret; the secret says that it may join, and as what. Both are base 36 with
-//! a fixed width (50 and 25 digits). Not here: which secrets a cluster has.
+//! The digest pins the cluster's root certificate, so that a joining node authenticates the manager
+//! before it sends the secret. The secret authorizes the join and determines the role. Both are
+//! fixed-width base 36 (50 and 25 digits).
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::base::id::{ID_CHARS, Id};
 
-/// What every token begins with; the 1 is the version of its form.
+/// The prefix of every token; the 1 is the format version.
 const PREFIX: &str = "SWMTKN-1-";
 
 /// Digits of the root's digest.
@@ -18,66 +18,65 @@ const DIGEST_CHARS: usize = 50;
 /// Digits of the secret.
 const SECRET_CHARS: usize = ID_CHARS;
 
-/// Characters of a token.
+/// Length of a token.
 pub const JOIN_TOKEN_CHARS: usize = PREFIX.len() + DIGEST_CHARS + 1 + SECRET_CHARS;
 
 /// sha256 of the root certificate (DER).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RootDigest(pub [u8; 32]);
 
-/// The half of a token that lets a node in: 128 random bits.
+/// The secret that authorizes a join: 128 random bits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct JoinSecret(pub u128);
 
 impl fmt::Debug for JoinSecret {
-    /// Without the bits: what is logged is read by others.
+    /// Omits the secret, to keep it out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JoinSecret")
     }
 }
 
-/// A whole token. Its text is shown by `Display` alone.
+/// A join token. Only `Display` reveals the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Which root the managers' certificates hang on.
+    /// The root that issued the managers' certificates.
     pub root: RootDigest,
-    /// What lets a node in.
     pub secret: JoinSecret,
 }
 
-/// Why a text is no join token, and what to do about it.
+/// Why a string is not a valid join token. The messages include a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadJoinToken {
-    /// It begins with something else.
+    /// The prefix is wrong.
     #[error("invalid join token: it does not begin with {PREFIX} ({HELP})")]
     Prefix,
-    /// Part of it is missing.
+    /// The token is too short.
     #[error(
         "invalid join token: {have} characters, {JOIN_TOKEN_CHARS} are needed: its end is missing ({HELP})"
     )]
     Truncated {
-        /// Characters that are there.
+        /// The actual length.
         have: usize,
     },
-    /// Something follows its end.
+    /// The token has trailing characters.
     #[error(
         "invalid join token: {have} characters, {JOIN_TOKEN_CHARS} are needed: something follows its end ({HELP})"
     )]
     TooLong {
-        /// Characters that are there.
+        /// The actual length.
         have: usize,
     },
-    /// A character that no token has at this place.
+    /// An invalid character.
     #[error(
         "invalid join token: {character:?} at place {place}: 0-9 and a-z in two parts are needed ({HELP})"
     )]
     Character {
-        /// The first such character.
+        /// The first invalid character.
         character: char,
-        /// Where, counted from 1.
+        /// Its position, counted from 1.
         place: usize,
     },
-    /// The digits are a number that is too large.
+    /// The digest or secret is out of range.
     #[error("invalid join token: no cluster has made it ({HELP})")]
     Range,
 }
@@ -101,7 +100,7 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, BadJoinToken> {
         let Some(rest) = text.strip_prefix(PREFIX) else {
-            // A text that ends within the prefix is a cut token too.
+            // Input that ends within the prefix also counts as truncated.
             let cut = !text.is_empty() && PREFIX.starts_with(text);
             return Err(if cut {
                 BadJoinToken::Truncated { have: text.len() }
@@ -153,7 +152,7 @@ fn digest_digits(mut number: [u8; 32]) -> [u8; DIGEST_CHARS] {
     out
 }
 
-/// The number that base 36 digits tell; `None` above 256 bits.
+/// Parses base 36 digits. Returns `None` if the number exceeds 256 bits.
 fn digest_of(digits: &str) -> Option<[u8; 32]> {
     let mut number = [0u8; 32];
     for digit in digits.chars() {
@@ -176,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    /// A token as Docker's documentation shows one.
+    /// An example token from Docker's documentation.
     const DOCKERS: &str =
         "SWMTKN-1-3pu6hszjas19xyp7ghgosyx9k8atbfcr8p2is99znpy26u2lkl-1awxwuwd3z9j1z3puu7rcgdbx";
 
@@ -202,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_is_told() {
+    fn each_malformed_token_has_a_specific_error() {
         let with = |from: &str, to: &str| DOCKERS.replacen(from, to, 1);
         for (text, error) in [
             (String::new(), BadJoinToken::Prefix),
@@ -233,7 +232,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_refused_or_says_the_same_again(text in "(SWMTKN-1-)?[0-9a-z-]{0,80}") {
+        fn arbitrary_text_is_rejected_or_round_trips(text in "(SWMTKN-1-)?[0-9a-z-]{0,80}") {
             if let Ok(token) = text.parse::<JoinToken>() {
                 prop_assert_eq!(token.to_string(), text);
             }

@@ -1,7 +1,7 @@
-//! The domain as data: types whose constructors refuse what is not legal. No I/O.
+//! The domain model: data types whose constructors reject invalid values. No I/O.
 //!
-//! Everything that reaches the log or the wire is here and is encoded with postcard inside a
-//! record of (kind, version, length): released formats are frozen, and [`schema`] extends them.
+//! Everything written to the log or the wire is defined here and encoded with postcard in a (kind,
+//! version, length) record. Released formats are frozen, and [`schema`] extends them.
 
 pub mod cluster;
 pub mod cluster_trust;

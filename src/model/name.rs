@@ -7,22 +7,20 @@ use serde::{Deserialize, Serialize};
 /// Longest service name, in bytes (RFC 1035 section 2.3.4).
 pub const NAME_BYTES_MAX: usize = 63;
 
-/// A service's name: letters, digits and hyphens (a dot or underscore inside is allowed, as swarm
-/// does), beginning and ending with a letter or digit.
+/// A service name: letters, digits and hyphens, starting and ending with a letter or digit. As in
+/// Swarm, inner dots and underscores are also allowed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
-/// Docker's text for a name that is none.
+/// Why a name is invalid. The messages match Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadName {
-    /// Nothing given.
     #[error("meta: name must be provided")]
     Empty,
-    /// Too long.
     #[error("name must be 63 characters or fewer")]
     Long,
-    /// Characters that no host name may have.
+    /// The name is not a valid DNS label.
     #[error("name must be valid as a DNS name component")]
     Characters,
 }
@@ -31,7 +29,7 @@ impl Name {
     /// Parses a name.
     ///
     /// # Errors
-    /// With swarm's text when the name is empty, longer than [`NAME_BYTES_MAX`] or no DNS label.
+    /// Fails if the name is empty, longer than [`NAME_BYTES_MAX`] or not a DNS label.
     pub fn new(text: &str) -> Result<Self, BadName> {
         if text.is_empty() {
             return Err(BadName::Empty);
@@ -48,7 +46,6 @@ impl Name {
         Ok(Self(text.to_owned()))
     }
 
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

@@ -10,79 +10,75 @@ use super::object::Meta;
 use super::service::Labels;
 use crate::base::id::NetworkId;
 
-/// The network of tasks without published ports, as Docker's bridge to outside is called.
+/// The network of tasks without published ports, named after Docker's gateway bridge.
 pub const GWBRIDGE: &str = "docker_gwbridge";
 
-/// A node's own network, which `--network host` means: its tasks see the node's links and addresses. Not
-/// in the store, as every node has it.
+/// The id for `--network host`, whose tasks see the node's interfaces and addresses. It is not in
+/// the store, because every node has it.
 pub const HOST: NetworkId = NetworkId::new(0x686f_7374);
 
-/// Names of networks that Docker has on every node: none of the cluster has one.
+/// Networks that Docker predefines on every node. Cluster networks cannot use these names.
 pub const PREDEFINED: [&str; 4] = ["bridge", "host", "none", GWBRIDGE];
 
-/// What a user wants of a new network.
+/// The user's settings for a new network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
     /// Unique in the cluster.
     pub name: String,
-    /// Labels.
     pub labels: Labels,
-    /// Its addresses; cut from the cluster's pools when absent.
+    /// Allocated from the cluster's pools when absent.
     pub subnet: Option<Subnet>,
-    /// The part of them that is given to tasks and services.
+    /// The part of the subnet from which tasks and services get addresses.
     pub range: Option<Subnet>,
     /// The gateway's address; the first one when absent.
     pub gateway: Option<Ipv4Addr>,
     /// The network of published ports.
     pub ingress: bool,
-    /// No way to the outside.
+    /// No external connectivity.
     pub internal: bool,
-    /// Containers that are no tasks may be on it.
+    /// Standalone containers may attach to it.
     pub attachable: bool,
-    /// Options of the driver.
+    /// Driver options.
     pub options: Labels,
 }
 
 /// A network as the store holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// The network's id.
     pub id: NetworkId,
-    /// Version and times.
+    /// Version and timestamps.
     pub meta: Meta,
     /// Unique in the cluster.
     pub name: String,
-    /// Labels.
     pub labels: Labels,
-    /// Its addresses.
     pub subnet: Subnet,
-    /// The part of them that is given to tasks and services; all when absent.
+    /// The part of the subnet from which tasks and services get addresses; all of it when absent.
     pub range: Option<Subnet>,
-    /// Set aside for its gateway: no task gets it.
+    /// Reserved for the gateway and never given to a task.
     pub gateway: Ipv4Addr,
     /// The network of published ports: every task with one is on it.
     pub ingress: bool,
-    /// No way to the outside for tasks that are on such networks only.
+    /// Tasks that are only on internal networks have no external connectivity.
     pub internal: bool,
-    /// Containers that are no tasks may be on it.
+    /// Standalone containers may attach to it.
     pub attachable: bool,
-    /// Options of the driver as given; what they ask for is always so.
+    /// Driver options as given. They have no effect, because what they request always applies.
     pub options: Labels,
 }
 
-/// Whom the tasks of a network reach by it.
+/// What tasks can reach through a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
-    /// Each other, and the outside.
+    /// Each other and external hosts.
     Joined,
-    /// The outside and not each other: it is behind published ports, or only the way out.
+    /// External hosts but not each other: the ingress network and the gateway bridge.
     Apart,
-    /// Each other alone.
+    /// Only each other.
     Internal,
 }
 
 impl Network {
-    /// Whom its tasks reach by it.
+    /// What tasks can reach through this network.
     #[must_use]
     pub fn reach(&self) -> Reach {
         match self {
@@ -121,7 +117,8 @@ pub struct Subnet {
     pub prefix: u8,
 }
 
-/// A route to a block as large as this leads to no LAN but through a VPN: a LAN may lie in it.
+/// A route with a prefix this short is assumed to be a VPN route, not a LAN. A LAN may lie within
+/// it.
 pub const WIDE_PREFIX_MAX: u8 = 12;
 
 impl Subnet {
@@ -149,7 +146,7 @@ impl Subnet {
         self.contains(other.base) || other.contains(self.base)
     }
 
-    /// The address behind the last one, which may be none of IPv4 any more.
+    /// One past the last address, which may exceed the IPv4 range.
     #[must_use]
     pub fn end(self) -> u64 {
         u64::from(u32::from(self.base)) + u64::from(self.len())
@@ -169,7 +166,7 @@ impl fmt::Display for Subnet {
     }
 }
 
-/// A text that is no block of IPv4 addresses. `Display` is Docker's text.
+/// Why a string is not a valid IPv4 subnet. The messages follow Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSubnet {
     /// Not `ADDRESS/LENGTH`.
@@ -178,10 +175,10 @@ pub enum BadSubnet {
     /// IPv6.
     #[error("invalid subnet {0}: networks have IPv4 addresses")]
     Six(String),
-    /// Larger or smaller than any network can be.
+    /// The prefix length is out of range.
     #[error("invalid subnet {0}: the length of its prefix must be from 8 to 30")]
     Prefix(String),
-    /// An address inside the block.
+    /// The address has host bits set.
     #[error("invalid subnet {0}: it should be {1}")]
     Inside(String, Subnet),
 }
@@ -189,7 +186,7 @@ pub enum BadSubnet {
 impl FromStr for Subnet {
     type Err = BadSubnet;
 
-    /// A block that a network may have.
+    /// Parses a subnet that is valid for a network.
     fn from_str(text: &str) -> Result<Self, BadSubnet> {
         let shape = || BadSubnet::Shape(text.to_owned());
         let (address, prefix) = text.split_once('/').ok_or_else(shape)?;
@@ -217,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_read_as_they_are_written() {
+    fn subnets_round_trip_and_invalid_ones_are_rejected() {
         for text in ["10.0.0.0/8", "192.168.1.0/24", "10.0.1.4/30"] {
             assert_eq!(text.parse::<Subnet>().unwrap().to_string(), text);
         }
@@ -238,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_overlap_when_one_holds_the_other() {
+    fn subnets_overlap_when_one_contains_the_other() {
         let block = |text: &str| text.parse::<Subnet>().unwrap();
         for (a, b, overlap) in [
             ("10.0.0.0/8", "10.9.0.0/16", true),

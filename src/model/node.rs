@@ -1,4 +1,4 @@
-//! A machine that takes part.
+//! The node object: a member of the cluster.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,26 +10,25 @@ use super::service::Labels;
 use super::volume::NodeVolume;
 use crate::base::id::NodeId;
 
-/// Device paths that a node tells of; those that come after them in order are left out.
+/// Maximum number of device paths that a node reports; the last in sort order are omitted.
 pub const DEVICES_MAX: usize = 512;
 
-/// Routes that a node tells of; the smallest networks are left out beyond.
+/// Maximum number of routes that a node reports; the smallest networks are omitted.
 pub const ROUTES_MAX: usize = 64;
 
 /// A node as the store holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The node's id.
     pub id: NodeId,
-    /// Version and times.
+    /// Version and timestamps.
     pub meta: Meta,
-    /// Labels and what the user wants of it.
+    /// The user-defined settings.
     pub spec: NodeSpec,
-    /// What it said of itself.
+    /// The properties that the node reported.
     pub description: NodeDescription,
-    /// Address that others reach it at, host part only.
+    /// The advertised address, without a port.
     pub address: String,
-    /// It has a vote; the address is `host:port` of its manager.
+    /// The manager's `host:port`, if the node is a Raft voter.
     pub manager: Option<String>,
 }
 
@@ -50,7 +49,7 @@ impl Node {
     }
 }
 
-/// What the user wants of a node.
+/// The user-defined settings of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSpec {
     /// Labels for constraints.
@@ -74,47 +73,47 @@ pub enum Role {
 /// Whether tasks may run on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Availability {
-    /// Yes.
+    /// Accepts new tasks.
     #[default]
     Active,
-    /// What runs stays, nothing new comes.
+    /// Keeps its running tasks but accepts no new ones.
     Pause,
-    /// What runs goes elsewhere.
+    /// Its tasks are moved to other nodes.
     Drain,
 }
 
-/// Whether a node is heard of. Held in the leader's memory, never logged.
+/// A node's liveness. Kept in the leader's memory and never written to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Not heard of since this manager leads.
+    /// No contact since this manager became leader.
     Unknown,
-    /// Heard of.
+    /// In contact with the leader.
     Ready,
-    /// Gone.
+    /// Considered down.
     Down,
 }
 
-/// What a node says of itself.
+/// The properties that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDescription {
-    /// Host name.
     pub hostname: String,
     /// Platform of its kernel.
     pub platform: Platform,
-    /// 10⁻⁹ of a CPU, all of them.
+    /// Total CPU capacity, in units of 10⁻⁹ CPUs.
     pub nano_cpus: u64,
     /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Resources that only users know, from the daemon's settings.
+    /// User-defined resources, from the daemon's settings.
     pub generic: Vec<Generic>,
     /// Labels from the daemon's settings.
     pub engine_labels: Labels,
     /// Version of skep; empty until the node has had a session.
     pub engine_version: String,
-    /// Paths of its devices, and of the folders that hold some, in order; at most [`DEVICES_MAX`].
+    /// Sorted paths of its devices and of the directories that contain them; at most
+    /// [`DEVICES_MAX`].
     pub devices: Vec<String>,
-    /// IPv4 networks that it has a way of its own to, other than this cluster's, at most
-    /// [`ROUTES_MAX`]: no new network is laid over one.
+    /// IPv4 networks to which the node has its own routes, excluding this cluster's; at most
+    /// [`ROUTES_MAX`]. New networks avoid them.
     pub routes: Vec<Subnet>,
     /// The highest feature level that its release supports. The store has `None` while the node or
     /// the cluster is at level 1.
@@ -126,7 +125,7 @@ pub struct NodeDescription {
     pub volumes: Option<Vec<NodeVolume>>,
 }
 
-/// Operating system and processor in Docker's words.
+/// Operating system and architecture, using Docker's names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Platform {
     /// `linux`.

@@ -1,4 +1,4 @@
-//! Objects of the store, their names and their versions.
+//! The store's objects, their ids and their versions.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,40 +14,32 @@ use crate::base::id::{
 };
 use crate::base::time::Wall;
 
-/// Version and times of an object. `apply` writes all of it.
+/// An object's version and timestamps, all set by `apply`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// Index of the entry that last wrote the object; 0 before it is applied.
     pub version: u64,
-    /// When it was made.
+    /// When the object was created.
     pub created: Wall,
     /// When it was last written.
     pub updated: Wall,
 }
 
-/// Names one object.
+/// The typed id of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectId {
-    /// The cluster.
     Cluster(ClusterId),
-    /// A node.
     Node(NodeId),
-    /// A network.
     Network(NetworkId),
-    /// A service.
     Service(ServiceId),
-    /// A task.
     Task(TaskId),
-    /// A secret.
     Secret(SecretId),
-    /// A config.
     Config(ConfigId),
-    /// A resource.
     Resource(ResourceId),
 }
 
 impl ObjectId {
-    /// The bare id.
+    /// The untyped id.
     #[must_use]
     pub const fn id(self) -> Id {
         match self {
@@ -63,29 +55,20 @@ impl ObjectId {
     }
 }
 
-/// One object, whole.
+/// An object of any kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Object {
-    /// The cluster.
     Cluster(Box<Cluster>),
-    /// A node.
     Node(Box<Node>),
-    /// A network.
     Network(Box<Network>),
-    /// A service.
     Service(Box<Service>),
-    /// A task.
     Task(Box<Task>),
-    /// A secret.
     Secret(Box<Secret>),
-    /// A config.
     Config(Box<Config>),
-    /// A resource.
     Resource(Box<Resource>),
 }
 
 impl Object {
-    /// The object's name.
     #[must_use]
     pub const fn id(&self) -> ObjectId {
         match self {
@@ -100,7 +83,7 @@ impl Object {
         }
     }
 
-    /// Version and times, to be written by `apply`.
+    /// The version and timestamps, for `apply` to set.
     pub const fn meta_mut(&mut self) -> &mut Meta {
         match self {
             Self::Cluster(cluster) => &mut cluster.meta,

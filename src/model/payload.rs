@@ -1,4 +1,4 @@
-//! What tasks are given as files: secrets and configs, and how a container names one.
+//! Secrets and configs, and the references through which containers mount them as files.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use super::object::Meta;
 use super::service::Labels;
 use crate::base::id::{ConfigId, SecretId};
 
-/// Bytes of a secret (swarmkit `api/validation/secrets.go`).
+/// Size limit of a secret (swarmkit `api/validation/secrets.go`).
 pub const SECRET_BYTES_MAX: usize = 500 << 10;
 
-/// Bytes of a config (swarmkit `manager/controlapi/config.go`).
+/// Size limit of a config (swarmkit `manager/controlapi/config.go`).
 pub const CONFIG_BYTES_MAX: usize = 1_000 << 10;
 
 /// The longest name of a secret or config (swarmkit `manager/controlapi/common.go`).
@@ -20,7 +20,7 @@ pub const NAME_CHARS_MAX: usize = 64;
 /// Checks the name of a secret or config.
 ///
 /// # Errors
-/// With swarmkit's text.
+/// Returns swarmkit's message for an invalid name.
 pub fn check_name(name: &str) -> Result<(), String> {
     let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let end = |c: char| c.is_ascii_alphanumeric();
@@ -56,7 +56,7 @@ impl PayloadKind {
     /// Checks the size of the data.
     ///
     /// # Errors
-    /// With swarmkit's text when the data is empty or too large.
+    /// Returns swarmkit's message if the data is empty or too large.
     pub fn check_size(self, bytes: usize) -> Result<(), String> {
         let limit = self.size_limit();
         if (1..limit).contains(&bytes) {
@@ -78,22 +78,20 @@ impl fmt::Display for PayloadKind {
 /// A secret as the store holds it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
-    /// The secret's id.
     pub id: SecretId,
-    /// Version and times.
+    /// Version and timestamps.
     pub meta: Meta,
     /// Unique among the secrets.
     pub name: String,
-    /// Labels.
     pub labels: Labels,
-    /// At most [`SECRET_BYTES_MAX`]; the API never tells them.
+    /// At most [`SECRET_BYTES_MAX`] bytes. The API never returns it.
     pub data: Vec<u8>,
     /// The data is a template (driver `golang`).
     pub templating: bool,
 }
 
 impl fmt::Debug for Secret {
-    /// Without the data: what is logged is read by others.
+    /// Omits the data, to keep it out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Secret")
             .field("id", &self.id)
@@ -105,13 +103,11 @@ impl fmt::Debug for Secret {
 /// A config as the store holds it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
-    /// The config's id.
     pub id: ConfigId,
-    /// Version and times.
+    /// Version and timestamps.
     pub meta: Meta,
     /// Unique among the configs.
     pub name: String,
-    /// Labels.
     pub labels: Labels,
     /// At most [`CONFIG_BYTES_MAX`].
     pub data: Vec<u8>,
@@ -129,12 +125,11 @@ impl fmt::Debug for Config {
     }
 }
 
-/// A secret or config that a container has as a file.
+/// A secret or config that is mounted as a file in a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRef<Id> {
-    /// Which.
     pub id: Id,
-    /// Its name when the spec was made.
+    /// Its name when the spec was created.
     pub name: String,
     /// The file: an absolute path, or one below `/run/secrets` (secrets) or `/` (configs).
     pub file: String,
@@ -152,7 +147,7 @@ mod tests {
     use crate::model::sample;
 
     #[test]
-    fn a_secret_is_not_shown_by_a_message() {
+    fn debug_output_omits_secret_data() {
         let secret = sample::objects().remove(5);
         assert!(matches!(&secret, Object::Secret(it) if it.data == b"secret"));
         let text = format!("{secret:?}");

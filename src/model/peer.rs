@@ -1,12 +1,13 @@
-//! What nodes say to each other over TLS: who they are, which calls there are, and who may make one.
+//! The TLS protocol between nodes: peer identities, calls and their authorization.
 //!
-//! A connection is one call. The caller begins with [`Hello`]; the answer is [`Welcome`], or a
-//! [`Refusal`] in words. These three keep their shape for ever, so that any two releases can say
-//! why they cannot talk. Everything else has the version that both have agreed on. What consensus,
-//! dispatch and commands say is bytes here: their machines have codecs of their own.
+//! Each connection carries one call. The caller sends [`Hello`] and receives [`Welcome`] or a
+//! [`Refusal`]. These three formats never change, so that any two releases can report why they are
+//! incompatible. Everything else uses the negotiated version. Raft, dispatcher and command payloads
+//! are opaque bytes here, because they have their own codecs.
 //!
-//! **Invariant:** every kind of frame has a limit, and each call carries only its own kinds
-//! ([`Call::carries`]); so nobody who proved nothing can make a node hold more than a join needs.
+//! **Invariant:** every frame kind has a size limit, and each call carries only its own kinds
+//! ([`Call::carries`]). An unauthenticated peer therefore cannot make a node buffer more than a
+//! join needs.
 
 mod exec;
 mod logs;
@@ -34,58 +35,55 @@ pub const PROTOCOL_NEWEST: u16 = PROTOCOL_OLDEST + (FEATURE_LEVEL - BASE_LEVEL) 
 /// The protocol version of feature level 1.
 pub const PROTOCOL_OLDEST: u16 = 3;
 
-/// Managers that a node is told of; more would not be useful to it.
+/// Maximum number of managers sent to a node; more would not be useful.
 pub const MANAGERS_MAX: usize = 64;
 
-/// What a certificate of a node says once its chain is verified.
+/// The identity in a node's verified certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// Which node.
     pub node: NodeId,
-    /// What it may do.
     pub role: Role,
-    /// Of which cluster.
     pub cluster: ClusterId,
-    /// When the certificate ends.
+    /// When the certificate expires.
     pub expires: Wall,
 }
 
-/// Who calls, as far as it is proved.
+/// An authenticated caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// Whom its certificate names.
+    /// The identity in its certificate.
     pub identity: PeerIdentity,
-    /// How the certificate stands in time.
+    /// Whether the certificate is within its validity period.
     pub standing: Standing,
     /// The node was removed from the cluster.
     pub removed: bool,
-    /// It is no manager any more, whatever its certificate says.
+    /// The node is no longer a manager, regardless of its certificate.
     pub demoted: bool,
-    /// Which certificate that is.
+    /// Identifies the certificate that it presented.
     pub certified: Certified,
 }
 
-/// What tells a certificate from the next one of the same node.
+/// Distinguishes successive certificates of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Certified {
-    /// The root that has issued it.
+    /// The issuing root.
     pub root: RootDigest,
-    /// Its first moment, in whole seconds.
+    /// The start of its validity, in whole seconds.
     pub issued: Wall,
 }
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// A machine that has no certificate asks for one, with a join token's secret.
+    /// A node without a certificate requests one, using a join token's secret.
     Join,
-    /// A node asks for its next certificate.
+    /// A node renews its certificate.
     Renew,
-    /// A manager tells another what consensus says: one way, in order.
+    /// A manager sends Raft messages to another, one-way and in order.
     Raft,
-    /// A node is told its assignments and tells its reports.
+    /// A node receives assignments and sends reports.
     Session,
-    /// A manager passes commands on to the leader, one after the other.
+    /// A manager forwards commands to the leader, one at a time.
     Forward,
     /// A manager reads logs of a node's tasks.
     Logs,
@@ -97,12 +95,12 @@ pub enum Call {
     Images,
 }
 
-/// An end of a connection.
+/// One side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Who dialled.
+    /// The side that dialed.
     Caller,
-    /// Who listens.
+    /// The side that accepted.
     Answerer,
 }
 
@@ -119,7 +117,7 @@ impl Call {
         Self::Images,
     ];
 
-    /// Its number in [`Hello`], given once and never again.
+    /// The call's number in [`Hello`]. Numbers are never reused.
     #[must_use]
     pub const fn number(self) -> u16 {
         match self {
@@ -135,18 +133,18 @@ impl Call {
         }
     }
 
-    /// The call of a number.
+    /// The call with this number.
     #[must_use]
     pub fn from_number(number: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|call| call.number() == number)
     }
 
-    /// Whether somebody may make this call. Asked for each connection anew.
+    /// Authorizes the call. Checked for every connection.
     ///
     /// # Errors
-    /// With what the caller is to be told.
+    /// Returns the refusal to send to the caller.
     pub fn permit(self, caller: Option<&Caller>) -> Result<(), Refusal> {
-        // Who has the secret may join, whatever it was before.
+        // The secret alone authorizes a join, regardless of any previous identity.
         if matches!(self, Self::Join) {
             return Ok(());
         }
@@ -166,8 +164,9 @@ impl Call {
         }
         match (caller.standing, caller.identity.role) {
             (Standing::Expired, Role::Worker) => return Err(Refusal::Expired),
-            // It holds the root's key, so the end of its certificate protects nobody; and managers
-            // that were all off for long can elect the one that renews only by calling each other.
+            // A manager holds the root key, so its certificate's expiry protects nothing. Also,
+            // managers that were all offline for long must call each other to elect the leader that
+            // renews certificates.
             (Standing::Expired, Role::Manager)
             | (Standing::Current | Standing::Unjudged, Role::Worker | Role::Manager) => {}
         }
@@ -187,7 +186,7 @@ impl Call {
         }
     }
 
-    /// Whether a frame of this kind from this end belongs to this call. A refusal ends any call.
+    /// Whether this side may send this kind of frame in this call. A refusal ends any call.
     #[must_use]
     pub fn carries(self, kind: Kind, from: End) -> bool {
         let kinds: &[Kind] = match (self, from) {
@@ -230,28 +229,28 @@ impl Call {
     }
 }
 
-/// The caller's first frame. Its shape never changes.
+/// The caller's first frame. Its format never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The oldest version of the protocol that it speaks.
+    /// The oldest protocol version that the caller supports.
     pub oldest: u16,
-    /// The newest.
+    /// The newest protocol version that the caller supports.
     pub newest: u16,
     /// [`Call::number`].
     pub call: u16,
 }
 
 impl Hello {
-    /// This release's.
+    /// The handshake of this release.
     #[must_use]
     pub const fn new(call: Call) -> Self {
         Self { oldest: PROTOCOL_OLDEST, newest: PROTOCOL_NEWEST, call: call.number() }
     }
 
-    /// The newest version that both speak.
+    /// Negotiates the newest version that both sides support.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if they have no version in common.
     pub fn agree(&self) -> Result<Welcome, Refusal> {
         let version = self.newest.min(PROTOCOL_NEWEST);
         if version < self.oldest.max(PROTOCOL_OLDEST) {
@@ -261,10 +260,10 @@ impl Hello {
     }
 }
 
-/// The call may begin. Its shape never changes.
+/// Accepts the call. Its format never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The version of all that follows.
+    /// The negotiated protocol version.
     pub version: u16,
 }
 
@@ -276,42 +275,42 @@ impl Welcome {
     }
 }
 
-/// How a node takes leave of the leader when its session ends.
+/// What a node tells the leader when it closes its session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Parting {
-    /// Without a word.
+    /// No notification.
     #[default]
     Silent,
-    /// Its daemon ends in order and is started again: what runs there goes on.
+    /// The daemon is restarting gracefully, and its tasks keep running.
     Restarts,
-    /// Its machine goes down, and what runs there with it; or it leaves the cluster.
+    /// The host is shutting down along with its tasks, or the node is leaving the cluster.
     GoesDown,
 }
 
 /// A manager and where it was last reached. The address is a hint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagerAddress {
-    /// Which node: what its certificate must say.
+    /// The node id that its certificate must contain.
     pub node: NodeId,
     /// `host:port`.
     pub address: String,
 }
 
-/// Why a call is refused. Its shape never changes: what is new is [`Self::Other`].
+/// Why a call is refused. Its format never changes: new reasons use [`Self::Other`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// No version of the protocol that both speak.
+    /// No common protocol version.
     #[error(
         "the other node speaks versions {oldest} to {newest} of the protocol, this one \
          {PROTOCOL_OLDEST} to {PROTOCOL_NEWEST} (upgrade the older of the two)"
     )]
     Version {
-        /// The oldest that the answerer speaks.
+        /// The oldest version that the responder supports.
         oldest: u16,
-        /// The newest.
+        /// The newest version that the responder supports.
         newest: u16,
     },
-    /// The answerer does not know this call.
+    /// The responder does not support this call.
     #[error("the other node does not know this call (upgrade it)")]
     NoSuchCall,
     /// Only members may do this.
@@ -326,7 +325,7 @@ pub enum Refusal {
     /// The caller's certificate has expired: it may renew it and nothing else.
     #[error("the certificate of this node has expired (it is renewed)")]
     Expired,
-    /// The join token's secret is not the cluster's, or not any more.
+    /// The join token's secret is wrong or no longer valid.
     #[error(
         "the join token is not valid any more (print the current one with `skep join-token worker` \
          or `skep join-token manager` on a manager)"
@@ -335,10 +334,10 @@ pub enum Refusal {
     /// Only the leader can do this.
     #[error("the other node is not the leader")]
     NotLeader {
-        /// Who is, if that is known.
+        /// The leader, if known.
         leader: Option<ManagerAddress>,
     },
-    /// A limit was reached, or there is no leader at the moment: the same may work later.
+    /// A limit was reached or there is currently no leader. A retry may succeed.
     #[error("the other node cannot do this now: {0}")]
     Busy(String),
     /// Anything else.
@@ -346,64 +345,64 @@ pub enum Refusal {
     Other(String),
 }
 
-/// What a machine without a certificate asks for. The token's secret says as what it joins.
+/// A join request from a node without a certificate. The secret determines its role.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
     /// The join token's secret.
     pub secret: u128,
-    /// Certificate request (PKCS#10, DER). Its key makes the node's id, so it is the same one in each
-    /// retry.
+    /// Certificate request (PKCS#10, DER). The node id derives from its key, so every retry uses
+    /// the same one.
     pub csr: Vec<u8>,
-    /// `host:port` that others reach it at; an empty host is the one that the manager sees.
+    /// The advertised `host:port`. If the host is empty, the manager uses the source address.
     pub advertise: String,
     /// Whether tasks may run there.
     pub availability: Availability,
-    /// What it says of itself, in the store's codec.
+    /// The node's description, in the store's codec.
     pub description: Vec<u8>,
 }
 
 impl std::fmt::Debug for Join {
-    /// Without the secret: what is logged is read by others.
+    /// Omits the secret, to keep it out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Join").field("advertise", &self.advertise).finish_non_exhaustive()
     }
 }
 
-/// A new member's papers.
+/// A new member's credentials.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// Its certificate (DER), which says which node it is, in which role, of which cluster.
+    /// Its certificate (DER), which contains its node id, role and cluster.
     pub certificate: Vec<u8>,
-    /// The roots to trust (DER), the one that issues first.
+    /// The trusted roots (DER), the issuing one first.
     pub roots: Vec<Vec<u8>>,
-    /// Where managers are; at most [`MANAGERS_MAX`].
+    /// Manager addresses; at most [`MANAGERS_MAX`].
     pub managers: Vec<ManagerAddress>,
-    /// Keys of the gossip, the one to seal with first.
+    /// Gossip keys. The first is used for encryption.
     pub gossip_keys: Vec<[u8; 32]>,
 }
 
 impl std::fmt::Debug for Joined {
-    /// Without the keys.
+    /// Omits the keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Joined").field("managers", &self.managers).finish_non_exhaustive()
     }
 }
 
-/// A node's next certificate.
+/// A node's renewed certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewed {
     /// The certificate (DER).
     pub certificate: Vec<u8>,
-    /// The roots to trust (DER), the one that issues first.
+    /// The trusted roots (DER), the issuing one first.
     pub roots: Vec<Vec<u8>>,
 }
 
-/// What a node says of itself when its session begins.
+/// The registration that a node sends at the start of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Present {
-    /// In the store's codec.
+    /// The node's description, in the store's codec.
     pub description: Vec<u8>,
-    /// `host:port` that others reach it at; an empty host is the one that the manager sees.
+    /// The advertised `host:port`. If the host is empty, the manager uses the source address.
     pub advertise: String,
     /// This is the first session since the daemon started, so a link failure was not the reason
     /// for the node's absence.
@@ -411,24 +410,24 @@ pub struct Present {
     pub restarted: bool,
 }
 
-/// What a node is told in its session besides assignments.
+/// A session update from the leader, other than assignments.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Told {
-    /// Where managers are; at most [`MANAGERS_MAX`].
+    /// Manager addresses; at most [`MANAGERS_MAX`].
     Managers(Vec<ManagerAddress>),
-    /// The roots to trust (DER), the one that issues first.
+    /// The trusted roots (DER), the issuing one first.
     Roots(Vec<Vec<u8>>),
-    /// Keys of the gossip, the one to seal with first.
+    /// Gossip keys. The first is used for encryption.
     GossipKeys(Vec<[u8; 32]>),
-    /// Its role or the root has changed: it renews its certificate now.
+    /// The node's role or the root changed, so it must renew its certificate now.
     Renew,
-    /// How the leader sees nodes; managers show it to their users. Those that are not named are as
-    /// they were.
+    /// Node states as the leader sees them, which managers show to users. Unlisted nodes are
+    /// unchanged.
     States(Vec<(NodeId, NodeState)>),
 }
 
 impl std::fmt::Debug for Told {
-    /// Without keys and certificates.
+    /// Omits keys and certificates.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Managers(managers) => f.debug_tuple("Managers").field(managers).finish(),

@@ -1,11 +1,11 @@
-//! Certificates as text (RFC 7468), for people.
+//! PEM encoding of certificates (RFC 7468), for display.
 
 use crate::base::base64;
 
-/// Characters of a line.
+/// Characters per line.
 const LINE_CHARS: usize = 64;
 
-/// A certificate (DER) as PEM, with a line break at its end; empty for none.
+/// Encodes a DER certificate as PEM with a trailing newline. Empty input gives an empty string.
 #[must_use]
 pub fn certificate(der: &[u8]) -> String {
     if der.is_empty() {
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_short() {
+    fn lines_wrap_at_64_characters() {
         let text = certificate(&[0; 49]);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "-----BEGIN CERTIFICATE-----");

@@ -1,4 +1,4 @@
-//! What the cluster keeps or counts without knowing what it is.
+//! Opaque resources that the store holds, and generic resources that the scheduler counts.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,19 @@ use super::object::Meta;
 use super::service::Labels;
 use crate::base::id::ResourceId;
 
-/// Bytes of a resource's payload.
+/// Maximum size of a resource's payload.
 pub const PAYLOAD_BYTES_MAX: usize = 1_000 << 10;
 
-/// An object of a kind that only its users know (swarmkit `api/objects.proto` Resource).
+/// A stored object with an opaque payload (swarmkit `api/objects.proto` Resource).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resource {
-    /// The resource's id.
     pub id: ResourceId,
-    /// Version and times.
+    /// Version and timestamps.
     pub meta: Meta,
-    /// What it is, in its users' words.
+    /// Identifies the type of the payload.
     pub kind: String,
     /// Unique among those of its kind.
     pub name: String,
-    /// Labels.
     pub labels: Labels,
     /// At most [`PAYLOAD_BYTES_MAX`].
     pub payload: Vec<u8>,
@@ -41,24 +39,22 @@ impl std::fmt::Debug for Resource {
 /// GenericResource).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Generic {
-    /// This many, each as good as the other (swarm: discrete).
+    /// A number of interchangeable units (swarmkit: discrete).
     Count {
-        /// `ssd`.
+        /// For example `ssd`.
         kind: String,
-        /// How many.
         count: u64,
     },
-    /// This very one (swarm: named).
+    /// One specific unit (swarmkit: named).
     Named {
-        /// `gpu`.
+        /// For example `gpu`.
         kind: String,
-        /// `UUID1`.
+        /// For example `UUID1`.
         value: String,
     },
 }
 
 impl Generic {
-    /// What it is a resource of.
     #[must_use]
     pub fn kind(&self) -> &str {
         match self {
@@ -66,7 +62,7 @@ impl Generic {
         }
     }
 
-    /// How many it is; a named one is one.
+    /// The number of units; a named resource counts as one.
     #[must_use]
     pub const fn count(&self) -> u64 {
         match self {
@@ -75,11 +71,11 @@ impl Generic {
         }
     }
 
-    /// What `KIND=VALUE` texts say, by kind: a single number counts, names are pieces (swarmkit
-    /// `genericresource.Parse`).
+    /// Parses `KIND=VALUE` terms, grouped by kind. A single number is a count, and other values are
+    /// named resources (swarmkit `genericresource.Parse`).
     ///
     /// # Errors
-    /// With swarmkit's text for the user, when one says neither, or counts and names are mixed.
+    /// Returns swarmkit's message if a term is malformed, or counts and names are mixed.
     pub fn parse(texts: &[String]) -> Result<Vec<Self>, String> {
         let failed = |why: String| format!("could not parse GenericResource: {why}");
         let mut kinds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -118,8 +114,8 @@ impl Generic {
         Ok(all)
     }
 
-    /// The variables that tell a container what it was given: `DOCKER_RESOURCE_GPU=u1,u2`
-    /// (swarmkit `genericresource.EnvFormat`).
+    /// The environment variables that list a container's assigned resources:
+    /// `DOCKER_RESOURCE_GPU=u1,u2` (swarmkit `genericresource.EnvFormat`).
     #[must_use]
     pub fn variables(all: &[Self]) -> Vec<String> {
         let mut kinds: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -146,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_users() {
+    fn parses_generic_resources_and_rejects_malformed_terms() {
         let count = |kind: &str, count| Generic::Count { kind: kind.to_owned(), count };
         let named =
             |value: &str| Generic::Named { kind: "gpu".to_owned(), value: value.to_owned() };

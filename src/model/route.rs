@@ -1,9 +1,11 @@
-//! The route table of the data plane: which ports listen, which tasks stand behind them, and what
-//! can be reached on the cluster's own networks.
+//! The data plane's route table: the listening ports, their backend tasks and the routes of the
+//! overlay networks.
 //!
-//! Pure data. What travels between the daemon and the proxy is in [`crate::model::control`].
-//! Invariants of a [`RouteTable`]: at most [`LISTENERS_MAX`] listeners and [`OVERLAY_MAX`] overlay
-//! routes, at most [`BACKENDS_MAX`] backends each, no port 0, no task twice behind one listener.
+//! Pure data. The messages between the daemon and the proxy are in [`crate::model::control`].
+//!
+//! **Invariants** of a [`RouteTable`]: at most [`LISTENERS_MAX`] listeners and [`OVERLAY_MAX`]
+//! overlay routes, at most [`BACKENDS_MAX`] backends each, no port 0, and no task twice behind one
+//! listener.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,18 +17,19 @@ pub use self::overlay::{NAME_BYTES_MAX, NETWORK, OverlayKey, OverlayRoute, SERVE
 use crate::base::id::{NodeId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 
-/// Listeners of one proxy: more published ports than the dynamic range has are a mistake.
+/// Maximum listeners per proxy. More published ports than the dynamic range has indicate a mistake.
 pub const LISTENERS_MAX: usize = 4_096;
 
-/// Overlay routes of one proxy: 10,000 tasks on a network, each with its address and its name.
+/// Maximum overlay routes per proxy: enough for 10,000 tasks on a network, each with an address and
+/// a name.
 pub const OVERLAY_MAX: usize = 65_536;
 
-/// Tasks behind one listener. One listener with all of them fits into one control packet.
+/// Maximum backends per listener, so that a full listener fits into one control packet.
 pub const BACKENDS_MAX: usize = 1_024;
 
 mod overlay;
 
-/// What makes a listener the same listener: changing any of it closes one socket and opens another.
+/// A listener's identity. Changing any field closes one socket and opens another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ListenKey {
     /// Only on this address of the host; `None` is every address, IPv4 and IPv6.
@@ -40,15 +43,15 @@ pub struct ListenKey {
 /// One task behind a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Backend {
-    /// The task; a task keeps its place and its count of connections when the table changes.
+    /// A task keeps its position and its connection count when the table changes.
     pub task: TaskId,
-    /// Where it listens.
+    /// The address on which the task listens.
     pub addr: SocketAddr,
-    /// The node it runs on, whose proxy takes connections for it; `None` is this one.
+    /// The task's node, whose proxy accepts connections for it; `None` is this node.
     pub node: Option<NodeId>,
 }
 
-/// Whom a task sees as its client.
+/// The source address that a task sees.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Source {
     /// The gateway of its node.
@@ -56,14 +59,14 @@ pub enum Source {
     Gateway,
     /// The client's own address.
     Client,
-    /// The gateway, and before anything else a PROXY header of version 1 names the client.
+    /// The gateway, with a PROXY protocol version 1 header that names the client.
     ProxyV1,
     /// The same with version 2.
     ProxyV2,
 }
 
 impl Source {
-    /// What a port has that says nothing of it.
+    /// The default for a publish mode.
     #[must_use]
     pub const fn usual(mode: PublishMode) -> Self {
         match mode {
@@ -73,36 +76,36 @@ impl Source {
     }
 }
 
-/// One published port and what stands behind it.
+/// One published port and its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
     /// Address, port and protocol.
     pub key: ListenKey,
-    /// Whether every node answers or only the task's own. The proxy treats both alike.
+    /// Whether every node listens or only the task's own. The proxy treats both alike.
     pub mode: PublishMode,
-    /// Whom the tasks see.
+    /// The source address that the tasks see.
     pub source: Source,
-    /// The tasks that take connections now. Empty is legal: clients are reset.
+    /// The tasks that currently accept connections. If there are none, clients are reset.
     pub backends: Vec<Backend>,
 }
 
-/// Everything the proxy of one node carries.
+/// All routes of one node's proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RouteTable {
     listeners: BTreeMap<ListenKey, Listener>,
     overlay: BTreeMap<OverlayKey, OverlayRoute>,
 }
 
-/// What turns one table into another.
+/// The difference between two tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RouteDelta {
     /// New listeners and those whose backends or mode differ.
     pub set: Vec<Listener>,
-    /// Listeners that are gone.
+    /// Removed listeners.
     pub remove: Vec<ListenKey>,
     /// Overlay routes that are new or differ.
     pub overlay_set: Vec<OverlayRoute>,
-    /// Overlay routes that are gone.
+    /// Removed overlay routes.
     pub overlay_remove: Vec<OverlayKey>,
 }
 
@@ -117,7 +120,6 @@ pub enum BadRoute {
     BackendPortZero {
         /// The listener.
         key: ListenKey,
-        /// The task.
         task: TaskId,
     },
     /// The same task twice.
@@ -125,7 +127,6 @@ pub enum BadRoute {
     TaskTwice {
         /// The listener.
         key: ListenKey,
-        /// The task.
         task: TaskId,
     },
     /// Over [`BACKENDS_MAX`].
@@ -142,10 +143,10 @@ pub enum BadRoute {
         /// The listener that did not fit.
         key: ListenKey,
     },
-    /// Too many tasks behind a service's address, or one that is no plain IPv4 address.
+    /// A service address has too many backends, or one that is not a plain IPv4 address.
     #[error("the tasks behind the service address {0} are not legal")]
     Service(Ipv4Addr),
-    /// Not a name, or more addresses than fit.
+    /// An invalid name, or one with too many addresses.
     #[error("the name {0:?} is not legal, or stands for too many addresses")]
     Name(String),
     /// A node without a port.
@@ -163,13 +164,13 @@ impl ListenKey {
         Self { ip: None, port, protocol }
     }
 
-    /// No address of this host: the tasks behind it take what other nodes pass on.
+    /// A key that listens on no address. Its tasks receive only what other nodes forward.
     #[must_use]
     pub const fn none(port: u16, protocol: Protocol) -> Self {
         Self { ip: Some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port, protocol }
     }
 
-    /// Whether one host cannot listen at both.
+    /// Whether the two keys conflict on one host.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         let anywhere = self.ip.is_none() || other.ip.is_none() || self.ip == other.ip;
@@ -198,10 +199,10 @@ impl fmt::Display for ListenKey {
 }
 
 impl Listener {
-    /// Checks what a listener must hold, whoever made it.
+    /// Validates the listener.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails on port 0, a duplicate task or too many backends.
     pub fn check(&self) -> Result<(), BadRoute> {
         let key = self.key;
         if key.port == 0 {
@@ -232,7 +233,7 @@ impl RouteTable {
     /// Adds a listener or replaces the one with the same key.
     ///
     /// # Errors
-    /// When the listener is not legal or the table is full; the table is then unchanged.
+    /// Fails if the listener is invalid or the table is full. The table is then unchanged.
     pub fn insert(&mut self, listener: Listener) -> Result<(), BadRoute> {
         listener.check()?;
         let key = listener.key;
@@ -243,12 +244,11 @@ impl RouteTable {
         Ok(())
     }
 
-    /// Takes a listener out; `None` when it was not there.
+    /// Removes and returns a listener.
     pub fn remove(&mut self, key: &ListenKey) -> Option<Listener> {
         self.listeners.remove(key)
     }
 
-    /// One listener.
     #[must_use]
     pub fn listener(&self, key: &ListenKey) -> Option<&Listener> {
         self.listeners.get(key)
@@ -262,7 +262,7 @@ impl RouteTable {
     /// Adds an overlay route or replaces the one with the same key.
     ///
     /// # Errors
-    /// When the route is not legal or the table is full; the table is then unchanged.
+    /// Fails if the route is invalid or the table is full. The table is then unchanged.
     pub fn insert_overlay(&mut self, route: OverlayRoute) -> Result<(), BadRoute> {
         route.check()?;
         let key = route.key();
@@ -273,7 +273,6 @@ impl RouteTable {
         Ok(())
     }
 
-    /// One overlay route.
     #[must_use]
     pub fn overlay(&self, key: &OverlayKey) -> Option<&OverlayRoute> {
         self.overlay.get(key)
@@ -284,20 +283,19 @@ impl RouteTable {
         self.overlay.values()
     }
 
-    /// How many listeners there are.
+    /// The number of listeners.
     #[must_use]
     pub fn len(&self) -> usize {
         self.listeners.len()
     }
 
-    /// Whether nothing is published and nothing on the cluster's networks can be reached: no proxy
-    /// is needed.
+    /// Whether the table has no listeners and no overlay routes, so that no proxy is needed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.listeners.is_empty() && self.overlay.is_empty()
     }
 
-    /// What must be told to somebody who has `old` so that they have `self`.
+    /// The delta from `old` to `self`.
     #[must_use]
     pub fn since(&self, old: &Self) -> RouteDelta {
         let changed = |l: &&Listener| old.listeners.get(&l.key) != Some(*l);
@@ -312,11 +310,11 @@ impl RouteTable {
         }
     }
 
-    /// Applies what [`Self::since`] gave.
+    /// Applies a delta from [`Self::since`].
     ///
     /// # Errors
-    /// When a listener is not legal or does not fit; the table may then be half changed, so work on
-    /// a copy.
+    /// Fails if a route is invalid or does not fit. The table may then be partly changed, so apply
+    /// to a copy.
     pub fn apply(&mut self, delta: RouteDelta) -> Result<(), BadRoute> {
         for key in &delta.remove {
             self.listeners.remove(key);
@@ -365,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_legal_is_refused() {
+    fn invalid_listeners_are_rejected() {
         let mut table = RouteTable::new();
         assert_eq!(table.insert(listener(0, &[])), Err(BadRoute::PortZero));
         let twice = table.insert(listener(80, &[7, 8, 7])).unwrap_err();
@@ -396,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_print_as_people_write_them() {
+    fn listen_keys_display_as_address_port_and_protocol() {
         let key = |ip: Option<&str>| ListenKey {
             ip: ip.map(|text| text.parse().unwrap()),
             port: 80,

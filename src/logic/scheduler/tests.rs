@@ -1,4 +1,4 @@
-//! Which node a task gets, or why none: filter by filter, and at random.
+//! Tests of the scheduler's filters and node ranking.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::model::resource::Generic;
 use crate::model::service::{Device, Port, Protocol, PublishMode};
 use crate::model::task::{Task, TaskState};
 
-/// Nodes of 4 CPUs and 1000 bytes, numbered from 1, all ready.
+/// Test cluster of ready nodes, numbered from 1, each with 4 CPUs and 1000 bytes of memory.
 pub(super) struct Lab {
     store: Store,
     states: BTreeMap<NodeId, NodeState>,
@@ -43,7 +43,7 @@ fn platform(os: &str, arch: &str) -> Platform {
     Platform { os: os.to_owned(), arch: arch.to_owned(), variant: String::new() }
 }
 
-/// A task of this service that has a node.
+/// A running task of `service` on node `on`.
 pub(super) fn placed(service: u128, on: u128) -> Task {
     let mut task = fixture::task(0, service);
     task.node = Some(NodeId::new(on));
@@ -70,12 +70,12 @@ impl Lab {
         nodes
     }
 
-    /// The number of the node, or the reason.
+    /// Schedules the task and returns the node's number or the rejection reason.
     pub(super) fn place(&self, task: &Task) -> Result<u128, String> {
         self.give(task).map(|task| task.node.unwrap().0.0)
     }
 
-    /// The task with its node and what it gets of it.
+    /// Schedules the task and returns it with its node and assigned resources.
     fn give(&self, task: &Task) -> Result<Task, String> {
         let mut task = task.clone();
         Overlay::new(&self.nodes(), Wall(0)).place(&mut task)?;
@@ -89,7 +89,7 @@ fn host_port(published: u16, protocol: Protocol) -> Port {
 
 type Change<T> = fn(&mut T);
 
-/// What is changed of node and task, and the reason that is given, if any.
+/// A change to the node, a change to the task, and the expected rejection reason.
 type Case = (Change<Node>, Change<Task>, Option<&'static str>);
 
 fn check(cases: &[Case]) {
@@ -141,7 +141,7 @@ const CONSTRAINED: Option<&str> = Some("scheduling constraints not satisfied on 
 const FOREIGN: Option<&str> = Some("unsupported platform on 1 node");
 
 #[test]
-fn a_node_that_is_paused_drained_or_too_small_is_refused_in_dockers_words() {
+fn paused_drained_or_small_node_is_rejected_with_dockers_message() {
     check(&[
         (|_| {}, |_| {}, None),
         (|node| node.spec.availability = Availability::Pause, |_| {}, BUSY),
@@ -156,22 +156,22 @@ fn a_node_that_is_paused_drained_or_too_small_is_refused_in_dockers_words() {
         (|_| {}, |task| gpus(task, "fpga", 0), None),
         (named_gpus, |task| gpus(task, "gpu", 2), None),
         (named_gpus, |task| gpus(task, "gpu", 3), SMALL),
-        // A limit is no reservation.
+        // Limits do not reserve anything.
         (|_| {}, |task| task.spec.resources.limit_memory_bytes = u64::MAX, None),
-        // Filters are asked in swarm's order: the first that refuses is the reason.
+        // Filters run in swarmkit's order, and the first rejection is reported.
         (|node| node.spec.availability = Availability::Drain, |task| gpus(task, "fpga", 1), BUSY),
     ]);
 }
 
 #[test]
-fn a_node_that_is_not_the_kind_that_is_wanted_is_refused_in_dockers_words() {
+fn constraint_or_platform_mismatch_is_rejected_with_dockers_message() {
     check(&[
         (|_| {}, |task| constrain(task, &["node.labels.zone==z1"]), None),
         (|_| {}, |task| constrain(task, &["node.labels.zone!=z1"]), CONSTRAINED),
-        // All of them are to hold.
+        // All constraints must match.
         (|_| {}, |task| constrain(task, &["node.labels.zone==z1", "node.id!=x"]), None),
         (|_| {}, |task| constrain(task, &["node.labels.zone==z1", "node.id==x"]), CONSTRAINED),
-        // One of these is enough.
+        // One matching platform is enough.
         (|_| {}, |task| platforms(task, &[("linux", "aarch64")]), None),
         (|_| {}, |task| platforms(task, &[("linux", "amd64"), ("linux", "arm64")]), None),
         (|_| {}, |task| platforms(task, &[("", "")]), None),
@@ -198,14 +198,14 @@ fn a_node_without_the_device_is_refused() {
         (with_devices, |task| devices(task, &["/dev/ttyUSB1"]), missing),
         (with_devices, |task| devices(task, &["/dev/ttyUSB01"]), missing),
         (with_devices, |task| devices(task, &["/dev/.//ttyUSB0"]), None),
-        // All of them are to be there, be it a device or a folder.
+        // Every path must exist, as a device or a directory.
         (with_devices, |task| devices(task, &["/dev/ttyUSB0", "/dev/bus/usb/001/004"]), None),
         (with_devices, |task| devices(task, &["/dev/bus/usb/"]), None),
         (with_devices, |task| devices(task, &["/dev/ttyUSB0", "/dev/bus2/usb"]), missing),
-        // Another stick on the same bus.
+        // A different USB device on the same bus.
         (with_devices, |task| devices(task, &["/dev/bus/usb/001/005"]), missing),
         (with_devices, |task| devices(task, &["/dev"]), None),
-        // Asked before the constraints, after what is reserved.
+        // The device filter runs after resources and before constraints.
         (
             |_| {},
             |task| {
@@ -226,7 +226,7 @@ fn a_node_without_the_device_is_refused() {
 }
 
 #[test]
-fn a_task_gets_pieces_of_a_named_resource_that_no_other_has() {
+fn named_resources_are_assigned_exclusively() {
     let mut node = node(1);
     node.description.generic = vec![named("gpu", "c"), named("gpu", "a"), named("gpu", "b")];
     node.description.generic.push(count("ssd", 3));
@@ -250,7 +250,7 @@ fn a_task_gets_pieces_of_a_named_resource_that_no_other_has() {
     gpus(&mut task, "gpu", 3);
     assert!(lab(&holder).give(&task).is_ok(), "released when it has ended");
 
-    // Placed by a release that assigned none: it holds what it reserves.
+    // A task placed by an older release has no assigned resources, so its reservation counts.
     let mut old = placed(2, 1);
     gpus(&mut old, "ssd", 2);
     gpus(&mut task, "ssd", 2);
@@ -260,7 +260,7 @@ fn a_task_gets_pieces_of_a_named_resource_that_no_other_has() {
 }
 
 #[test]
-fn a_host_port_on_every_address_is_in_the_way_of_one_on_a_single_address() {
+fn wildcard_host_port_conflicts_with_specific_address() {
     let on = |ip: Option<[u8; 4]>| {
         let host_ip = ip.map(std::net::IpAddr::from);
         vec![Port { host_ip, ..host_port(80, Protocol::Tcp) }]
@@ -277,7 +277,7 @@ fn a_host_port_on_every_address_is_in_the_way_of_one_on_a_single_address() {
 }
 
 #[test]
-fn host_ports_on_links_of_their_own_are_not_in_each_others_way() {
+fn host_ports_on_different_interfaces_do_not_conflict() {
     let on = |link: &str| vec![Port { interface: link.to_owned(), ..host_port(80, Protocol::Tcp) }];
     for (held, wanted, free) in
         [("eth0", "wlan0", true), ("eth0", "eth0", false), ("eth0", "", false), ("", "eth0", false)]
@@ -290,7 +290,7 @@ fn host_ports_on_links_of_their_own_are_not_in_each_others_way() {
 }
 
 #[test]
-fn only_a_node_that_is_heard_of_gets_tasks() {
+fn only_ready_nodes_get_tasks() {
     let mut lab = Lab::new(vec![node(1)], Vec::new());
     let refused = Err("no suitable node (1 node not available for new tasks)".to_owned());
     for (state, wanted) in [
@@ -330,7 +330,7 @@ fn reasons_of_several_nodes_are_joined_most_frequent_first() {
 }
 
 #[test]
-fn a_task_takes_what_it_reserves_until_it_has_ended() {
+fn reservations_are_held_until_the_task_terminates() {
     let mut holder = placed(2, 1);
     holder.spec.resources.reserve_memory_bytes = 900;
     holder.spec.resources.reserve_nano_cpus = 3_500_000_000;
@@ -348,7 +348,7 @@ fn a_task_takes_what_it_reserves_until_it_has_ended() {
         for (state, desired, free) in [
             (TaskState::Assigned, TaskState::Running, false),
             (TaskState::Running, TaskState::Running, false),
-            // Asked to stop is not stopped.
+            // A task that is still stopping keeps its reservation.
             (TaskState::Running, TaskState::Shutdown, false),
             (TaskState::Shutdown, TaskState::Shutdown, true),
             (TaskState::Failed, TaskState::Running, true),
@@ -377,7 +377,7 @@ fn a_task_takes_what_it_reserves_until_it_has_ended() {
 }
 
 #[test]
-fn a_node_holds_so_many_tasks_of_a_service_and_so_many_at_all() {
+fn max_replicas_and_per_node_task_limit_are_enforced() {
     let mut task = fixture::task(1, 1);
     task.spec.placement.max_replicas = 2;
     let mut stops = placed(1, 1);
@@ -397,14 +397,14 @@ fn a_node_holds_so_many_tasks_of_a_service_and_so_many_at_all() {
 }
 
 #[test]
-fn the_node_with_fewest_tasks_of_the_service_then_fewest_at_all_then_the_lowest() {
+fn nodes_are_ranked_by_service_tasks_then_total_tasks_then_id() {
     let nodes = || (1..=3).map(node).collect::<Vec<_>>();
     for (tasks, wanted) in [
         (vec![], 1),
         (vec![placed(1, 1)], 2),
         (vec![placed(1, 1), placed(2, 2)], 3),
         (vec![placed(1, 1), placed(2, 2), placed(2, 2), placed(2, 3)], 3),
-        // The service's own tasks count first.
+        // The number of tasks of the same service takes priority.
         (vec![placed(1, 1), placed(1, 2), placed(2, 3), placed(2, 3), placed(2, 3)], 3),
         (vec![placed(1, 1), placed(1, 2), placed(1, 3), placed(2, 1), placed(2, 2)], 3),
     ] {
@@ -414,7 +414,7 @@ fn the_node_with_fewest_tasks_of_the_service_then_fewest_at_all_then_the_lowest(
 }
 
 #[test]
-fn a_global_service_wants_every_node_that_is_not_drained_or_gone() {
+fn global_service_is_eligible_on_nodes_not_drained_or_down() {
     let eligible = |change: Change<Node>, state, constraint: &str| {
         let mut node = node(1);
         change(&mut node);
@@ -422,7 +422,7 @@ fn a_global_service_wants_every_node_that_is_not_drained_or_gone() {
         lab.states.insert(NodeId::new(1), state);
         let mut task = fixture::task(1, 1);
         constrain(&mut task, &[constraint]);
-        // What a node has left is not asked: the task waits there.
+        // Eligibility ignores free resources: the task stays pending on its node.
         task.spec.resources.reserve_memory_bytes = u64::MAX;
         Overlay::new(&lab.nodes(), Wall(0)).eligible(NodeId::new(1), &task.spec)
     };
@@ -444,14 +444,14 @@ fn a_global_service_wants_every_node_that_is_not_drained_or_gone() {
 }
 
 #[test]
-fn what_waits_for_room_takes_none_from_what_has_it() {
+fn pending_task_takes_no_capacity_from_running_tasks() {
     let task = |id, state| {
         let mut task = placed(id, 1);
         (task.id, task.status.state) = (TaskId::new(id), state);
         task.spec.resources.reserve_memory_bytes = 600;
         Arc::new(task)
     };
-    // As one of a global service does, whose node is its place.
+    // Pending with a node already set, like a task of a global service.
     let (waits, runs) = (task(1, TaskState::Pending), task(2, TaskState::Running));
     let before = task(1, TaskState::Running);
     let node = Arc::new(node(1));

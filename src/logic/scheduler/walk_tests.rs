@@ -1,4 +1,4 @@
-//! The table and its overlay against plain models, at random.
+//! Property tests that compare the node table and its overlay with simple reference models.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ fn some_node() -> impl Strategy<Value = Node> {
     })
 }
 
-/// A task that may be on a node.
+/// A task that may be assigned to a node.
 fn some_task() -> impl Strategy<Value = Task> {
     let place = (1..12u128, 1..3u128, proptest::option::of(1..6u128));
     let states = (proptest::sample::select(&STATES), proptest::sample::select(&STATES));
@@ -60,7 +60,7 @@ fn some_task() -> impl Strategy<Value = Task> {
     })
 }
 
-/// What happens to the table.
+/// An input to the node table.
 #[derive(Clone, Debug)]
 enum Event {
     Write(Change),
@@ -81,7 +81,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A store and the table that follows it.
+/// A store and the node table that tracks it.
 #[derive(Default)]
 struct Lab {
     store: Store,
@@ -102,7 +102,7 @@ impl Lab {
     fn happen(&mut self, event: Event) {
         match event {
             Event::Write(change) => self.write(change),
-            // The manager sets states of nodes that are there.
+            // The manager only sets the state of existing nodes.
             Event::State(id, state) => {
                 if self.store.node(NodeId::new(id)).is_some() {
                     self.nodes.set_state(NodeId::new(id), state);
@@ -112,7 +112,7 @@ impl Lab {
     }
 }
 
-/// The node for the task by the rules as they are written, from tables made anew.
+/// Reference scheduler: applies the ranking rules directly to a freshly built table.
 fn slow(lab: &Lab, task: &Task) -> Option<NodeId> {
     let fresh = Nodes::new(&lab.store, lab.nodes.states());
     let live = || {
@@ -148,7 +148,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn the_table_is_what_a_walk_over_the_store_would_make_of_it(
+    fn incremental_table_matches_one_rebuilt_from_the_store(
         events in proptest::collection::vec(event(), 0..60)
     ) {
         let mut lab = Lab::default();
@@ -161,13 +161,13 @@ proptest! {
             let anew = Nodes::new(&lab.store, lab.nodes.states());
             prop_assert_eq!(lab.nodes.shown(), anew.shown());
         }
-        // What came after is refused.
+        // Roll back to the earlier store, as if the later writes were rejected.
         lab.nodes.reset(&early);
         prop_assert_eq!(lab.nodes.shown(), Nodes::new(&early, lab.nodes.states()).shown());
     }
 
     #[test]
-    fn many_tasks_come_where_each_would_come_by_itself(
+    fn batch_placement_matches_placing_tasks_one_by_one(
         events in proptest::collection::vec(event(), 0..40),
         wants in proptest::collection::vec((0..3u8, 1..3u128, 0..12u64), 1..8),
         changed in proptest::collection::vec(some_task(), 0..4),
@@ -206,7 +206,7 @@ proptest! {
                 lab.write(Change::Put(Object::Task(Box::new(placed))));
             }
         }
-        // A named piece is given once, unless it was given twice before.
+        // No named resource is assigned to two of the new tasks.
         let mut pieces: BTreeMap<(NodeId, &Generic), usize> = BTreeMap::new();
         let new = lab.store.tasks().filter(|task| task.id >= TaskId::new(100));
         for task in new {

@@ -1,4 +1,4 @@
-//! How an entry changes the store: all of it or nothing, the same on every manager.
+//! Applies log entries to the store, atomically and deterministically on every manager.
 
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ use crate::model::resource::Resource;
 use crate::model::service::Service;
 use crate::model::task::{Address, Task};
 
-/// What became of an entry. Kept as the answer to its request.
+/// The result of applying an entry. Cached as the response to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResult {
-    /// It was applied.
+    /// The entry was applied.
     Done,
-    /// It was applied, and its first change made this object.
+    /// The entry was applied, and its first change created this object.
     Created(ObjectId),
-    /// A precondition did not hold: nothing was changed.
+    /// A precondition failed, so nothing changed.
     Stale,
 }
 
@@ -34,42 +34,42 @@ impl Applied {
     }
 }
 
-/// What one entry did to a store, to be done to another one that is to follow it.
+/// The changes that one entry made to a store, which [`Store::install`] replays on another.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// For whoever asked.
+    /// The response to the request.
     pub result: ApplyResult,
     /// Writes in order.
     pub effects: Vec<Effect>,
-    /// What each of them took the place of.
+    /// The previous value of the object, for each effect.
     pub before: Vec<Option<Stored>>,
 }
 
-/// One write as it was done, version and times included.
+/// A completed write, including the object's version and timestamps.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// The cluster was written.
     Cluster(Arc<Cluster>),
-    /// A node was.
+    /// A node was written.
     Node(Arc<Node>),
-    /// A network was.
+    /// A network was written.
     Network(Arc<Network>),
-    /// A service was.
+    /// A service was written.
     Service(Arc<Service>),
-    /// A task was.
+    /// A task was written.
     Task(Arc<Task>),
-    /// A secret was.
+    /// A secret was written.
     Secret(Arc<Secret>),
-    /// A config was.
+    /// A config was written.
     Config(Arc<Config>),
-    /// A resource was.
+    /// A resource was written.
     Resource(Arc<Resource>),
     /// An object was removed.
     Remove(ObjectId),
 }
 
 impl Effect {
-    /// The task that was written, or (without it) removed; `None` when it was no task.
+    /// The affected task's id and new value (`None` if removed), or `None` for other object kinds.
     #[must_use]
     pub fn task(&self) -> Option<(TaskId, Option<&Arc<Task>>)> {
         match self {
@@ -110,7 +110,7 @@ impl Store {
         applied
     }
 
-    /// Follows another store that applied the entry at `index`.
+    /// Replays the changes that another store made when it applied the entry at `index`.
     pub fn install(&mut self, index: u64, entry: &Entry, applied: &Applied) {
         debug_assert_eq!(index, self.index + 1, "entries are applied in order");
         for effect in &applied.effects {
@@ -120,7 +120,7 @@ impl Store {
         self.answers.note(entry.request, applied.result);
     }
 
-    /// The entry at `index` is not the store's: only the index moves on.
+    /// Advances the index past an entry that is not for the store.
     pub const fn skip(&mut self, index: u64) {
         self.index = index;
     }
@@ -152,7 +152,7 @@ impl Store {
         Applied { result, effects, before }
     }
 
-    /// The object with version and times.
+    /// Sets the object's version and timestamps.
     fn resolve(&self, index: u64, time: Wall, mut object: Object) -> Effect {
         let id = object.id();
         let created = self.get(id).map_or(time, |old| old.meta().created);
@@ -169,7 +169,7 @@ impl Store {
         }
     }
 
-    /// Does one write, keeps the indexes and hands back what was there.
+    /// Performs one write, updates the indexes and returns the previous value.
     pub(super) fn write(&mut self, effect: &Effect) -> Option<Stored> {
         match effect {
             Effect::Cluster(cluster) => {
@@ -305,7 +305,7 @@ impl Store {
     }
 }
 
-/// What a service's spec names.
+/// The networks, secrets and configs that the service's spec references.
 fn uses(service: &Service) -> impl Iterator<Item = ObjectId> {
     let task = &service.spec.task;
     let networks = task.networks.iter().map(|it| ObjectId::Network(it.network));
@@ -314,7 +314,7 @@ fn uses(service: &Service) -> impl Iterator<Item = ObjectId> {
     networks.chain(secrets).chain(configs)
 }
 
-/// Where it is among its service's tasks.
+/// The task's key in the slot index.
 fn slot(task: &Task) -> Slot {
     (task.service, task.slot, task.node.filter(|_| task.slot == 0))
 }

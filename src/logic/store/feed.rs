@@ -1,26 +1,27 @@
-//! What changed last, for those who watch: reconcilers, and clients that follow the cluster.
+//! A bounded buffer of recent store changes, for reconcilers and clients that watch the cluster.
 //!
-//! A watcher keeps the index of the last entry that it has seen and asks for what came after it; the
-//! feed knows no watcher, so none can hold it up, and without one it costs a few pointers for each
-//! write. One that comes too late is told so, reads the store and goes on from [`Store::index`].
+//! A watcher remembers the last index it saw and requests later events. The feed does not track
+//! watchers, so none can block it, and it costs only a few pointers per write. A watcher that falls
+//! behind gets [`Lagged`], rereads the store and resumes from [`Store::index`].
 //!
-//! **Invariant:** all events of the entries after [`Feed::since`]'s index are given, or none.
+//! **Invariant:** [`Feed::since`] returns all events after the given index, or an error.
 
 use std::collections::VecDeque;
 
 use super::{Applied, Effect, Store, Stored};
 
-/// Most events kept; the oldest make room. Each keeps an old object alive, about 2 KiB.
+/// Maximum number of buffered events; the oldest are evicted. Each keeps an old object alive, about
+/// 2 KiB.
 pub const FEED_EVENTS_MAX: usize = 512;
 
-/// Most bytes of services, tasks, secrets, configs and resources that are kept for events; the
-/// oldest make room.
+/// Maximum bytes of services, tasks, secrets, configs and resources held by buffered events; the
+/// oldest are evicted.
 pub const FEED_PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Index of the entry; its writes follow each other in its order.
+    /// Index of the entry. The events of one entry are consecutive and in order.
     pub index: u64,
     /// The object before; `None` when it is new.
     pub before: Option<Stored>,
@@ -28,35 +29,35 @@ pub struct Event {
     pub after: Option<Stored>,
 }
 
-/// What the watcher asks for is not kept any more: it reads the store instead.
+/// The requested events were evicted. The watcher must reread the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("changes are kept from after entry {floor} on")]
 pub struct Lagged {
-    /// The oldest index that may be asked for.
+    /// The oldest index that can still be requested.
     pub floor: u64,
 }
 
-/// The last events.
+/// The most recent events.
 #[derive(Clone, Debug)]
 pub struct Feed {
     events: VecDeque<Event>,
-    /// All events of later entries are here.
+    /// The buffer holds every event of the entries after this index.
     floor: u64,
     payload_bytes: usize,
 }
 
 impl Feed {
-    /// Goes on after what `store` holds.
+    /// Creates an empty feed that starts at the store's current index.
     #[must_use]
     pub const fn new(store: &Store) -> Self {
         Self { events: VecDeque::new(), floor: store.index(), payload_bytes: 0 }
     }
 
-    /// The entry at `index` was applied.
+    /// Records the changes of the entry at `index`.
     pub fn note(&mut self, index: u64, applied: &Applied) {
         for (effect, before) in applied.effects.iter().zip(&applied.before) {
             let event = Event { index, before: before.clone(), after: effect.stored() };
-            // Something that was not there was removed.
+            // Removing a nonexistent object produces no event.
             if event.before.is_none() && matches!(effect, Effect::Remove(_)) {
                 continue;
             }
@@ -70,10 +71,10 @@ impl Feed {
         }
     }
 
-    /// What the entries after the one at `index` did, oldest first.
+    /// Returns the events of the entries after `index`, oldest first.
     ///
     /// # Errors
-    /// When some of it is not kept any more.
+    /// Returns [`Lagged`] if any of them were evicted.
     pub fn since(&self, index: u64) -> Result<impl Iterator<Item = &Event>, Lagged> {
         if index < self.floor {
             return Err(Lagged { floor: self.floor });
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_goes_on_where_it_was() {
+    fn watcher_resumes_from_its_index() {
         let mut lab = Lab::new(Store::default());
         let id = fixture::node(1).id;
         lab.write(vec![put_node(1), put_node(1)]);
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_that_is_too_late_is_told_so_and_never_sees_half_an_entry() {
+    fn lagging_watcher_gets_an_error_instead_of_a_partial_entry() {
         let mut lab = Lab::new(Store::default());
         lab.write(vec![put_node(1), put_node(2)]);
         for _ in 0..FEED_EVENTS_MAX - 1 {
@@ -167,14 +168,14 @@ mod tests {
     }
 
     #[test]
-    fn after_a_restart_nothing_older_is_known() {
+    fn events_before_a_restart_are_unavailable() {
         let lab = Lab::new(fixture::store(vec![Object::Node(Box::new(fixture::node(1)))]));
         assert_eq!(lab.since(0), Err(Lagged { floor: 1 }));
         assert_eq!(lab.since(1), Ok(Vec::new()));
     }
 
     #[test]
-    fn large_specs_are_not_held_for_long_either() {
+    fn large_specs_count_towards_the_byte_limit() {
         let mut lab = Lab::new(Store::default());
         for n in 0..6 {
             let mut service = fixture::service(n, &format!("s{n}"));
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn large_objects_are_not_held_for_long() {
+    fn byte_limit_evicts_the_oldest_events() {
         let mut lab = Lab::new(Store::default());
         let half = FEED_PAYLOAD_BYTES_MAX / 2;
         lab.write(vec![put_config(1, half)]);

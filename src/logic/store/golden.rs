@@ -1,7 +1,7 @@
-//! The frozen bytes of entries and snapshots.
+//! Golden tests for the encoding of entries and snapshots.
 //!
-//! A difference here means that a log which an older release wrote can no longer be read: declare the
-//! feature level of the new field (`model::schema`).
+//! A difference here means that logs written by an older release can no longer be read. Declare the
+//! feature level of the new field in `model::schema`.
 
 use expect_test::{ExpectFile, expect_file};
 
@@ -13,7 +13,7 @@ use crate::model::entry::{Change, Entry};
 use crate::model::object::Object;
 use crate::model::sample;
 
-/// Lines of 32 bytes.
+/// Formats as hex, 32 bytes per line.
 fn hex(bytes: &[u8]) -> String {
     let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     bytes.chunks(32).map(line).collect::<Vec<_>>().join("\n") + "\n"
@@ -67,7 +67,7 @@ fn snapshots() {
     for object in sample::objects() {
         assert_eq!(restored.get(object.id()), all.get(object.id()));
     }
-    // It told only services' ids.
+    // Version 1 returned the created id only for services.
     let answers = [21, 22, 23, 24, 25, 26].map(|n| restored.answer(RequestId::new(n)));
     let (done, made) = (Some(ApplyResult::Done), ApplyResult::Created(sample::objects()[3].id()));
     assert_eq!(answers, [done, done, done, Some(made), done, None]);

@@ -1,9 +1,9 @@
-//! An index: for each key the objects that have it, in id order.
+//! A secondary index that maps each key to its objects, in id order.
 //!
-//! Names are indexed like everything else, although they are unique: what an index holds then hangs
-//! on the tables alone, never on the order in which they were written.
+//! Names use the same multimap although they are unique, so that an index depends only on the
+//! tables' contents and never on the order of writes.
 //!
-//! **Invariant:** no key without an object.
+//! **Invariant:** no key maps to an empty set.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};

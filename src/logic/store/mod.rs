@@ -1,10 +1,10 @@
 //! The cluster's state: typed tables and their indexes.
 //!
-//! Only [`Store::apply`] (an entry) and [`Store::install`] (what another store's `apply` made of
-//! the same entry) change it, so two stores that applied the same entries are equal. Objects are
-//! shared; cloning a store copies no object.
+//! Only [`Store::apply`] (applies an entry) and [`Store::install`] (replays another store's `apply`
+//! of the same entry) modify it, so two stores that applied the same entries are equal. Objects are
+//! shared, so cloning a store copies no object.
 //!
-//! **Invariant:** every index holds exactly what a walk over the tables would find.
+//! **Invariant:** every index matches a full scan of the tables.
 
 mod apply;
 mod feed;
@@ -43,10 +43,11 @@ use crate::model::service::Service;
 use crate::model::task::Task;
 use crate::model::volume::{self, VolumeRecord};
 
-/// Requests whose answer is kept; an older one that is retried is taken for a new one.
+/// Number of request results cached for deduplication. A retry of an older request is treated as
+/// new.
 pub const REQUESTS_KEPT_MAX: usize = 4_096;
 
-/// The request of an entry that nobody asked for: the manager's own work. Its answer is not kept.
+/// The request id of entries that the manager proposes itself. Their results are not cached.
 pub const OWN_REQUEST: RequestId = RequestId::new(0);
 
 /// Typed tables and their indexes.
@@ -65,7 +66,7 @@ pub struct Store {
     indexes: Indexes,
 }
 
-/// All of it follows from the tables.
+/// Secondary indexes, derived entirely from the tables.
 #[derive(Clone, Debug, Default)]
 struct Indexes {
     network_names: Index<String, NetworkId>,
@@ -74,28 +75,28 @@ struct Indexes {
     config_names: Index<String, ConfigId>,
     /// By kind and name.
     resource_names: Index<(String, String), ResourceId>,
-    /// Services by the networks, secrets and configs that their spec names.
+    /// Services by the networks, secrets and configs that their spec references.
     users: Index<ObjectId, ServiceId>,
     tasks_by_service: Index<ServiceId, TaskId>,
     tasks_by_node: Index<NodeId, TaskId>,
     tasks_by_slot: Index<Slot, TaskId>,
-    /// An address may be there twice only between two changes of one entry.
+    /// An address can have two holders only between two changes of one entry.
     leases: BTreeMap<(NetworkId, Ipv4Addr), Lease>,
 }
 
-/// Who holds an address.
+/// The holder of an IP address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lease {
-    /// A task, until its worker says that nothing of it is left.
+    /// A task, until its worker reports that it is cleaned up.
     Task(TaskId),
-    /// A service, as its virtual address.
+    /// A service, as its virtual IP.
     Service(ServiceId),
 }
 
-/// Where a service has its tasks: the slot's number, or 0 and the node in a global service.
+/// A task's position in its service: the slot number, or 0 and the node for a global service.
 type Slot = (ServiceId, u64, Option<NodeId>);
 
-/// The first answers to the last [`REQUESTS_KEPT_MAX`] requests.
+/// Deduplication cache: the first result of each of the last [`REQUESTS_KEPT_MAX`] requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Answers {
     order: VecDeque<RequestId>,
@@ -123,13 +124,12 @@ impl Store {
         self.index
     }
 
-    /// The cluster, once there is one.
+    /// The cluster object, or `None` before bootstrap.
     #[must_use]
     pub const fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
     }
 
-    /// One node.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Arc<Node>> {
         self.nodes.get(&id)
@@ -140,13 +140,11 @@ impl Store {
         self.nodes.values()
     }
 
-    /// One network.
     #[must_use]
     pub fn network(&self, id: NetworkId) -> Option<&Arc<Network>> {
         self.networks.get(&id)
     }
 
-    /// The network of this name.
     #[must_use]
     pub fn network_named(&self, name: &str) -> Option<&Arc<Network>> {
         self.indexes.network_names.of(name).find_map(|id| self.networks.get(&id))
@@ -157,20 +155,18 @@ impl Store {
         self.networks.values()
     }
 
-    /// One service.
     #[must_use]
     pub fn service(&self, id: ServiceId) -> Option<&Arc<Service>> {
         self.services.get(&id)
     }
 
-    /// The service of this name.
     #[must_use]
     pub fn service_named(&self, name: &Name) -> Option<&Arc<Service>> {
         self.indexes.service_names.of(name).find_map(|id| self.services.get(&id))
     }
 
-    /// The services whose spec names this network, secret or config, in id order: while there are
-    /// some it is not removed. What a service had before its last update does not count.
+    /// The services whose spec references this network, secret or config, in id order. An object
+    /// cannot be removed while it is referenced. Previous specs do not count.
     pub fn services_with(&self, id: ObjectId) -> impl Iterator<Item = &Arc<Service>> {
         self.indexes.users.of(&id).filter_map(|service| self.services.get(&service))
     }
@@ -180,7 +176,6 @@ impl Store {
         self.services.values()
     }
 
-    /// One task.
     #[must_use]
     pub fn task(&self, id: TaskId) -> Option<&Arc<Task>> {
         self.tasks.get(&id)
@@ -219,13 +214,11 @@ impl Store {
         self.indexes.tasks_by_node.of(&id).filter_map(|task| self.tasks.get(&task))
     }
 
-    /// One secret.
     #[must_use]
     pub fn secret(&self, id: SecretId) -> Option<&Arc<Secret>> {
         self.secrets.get(&id)
     }
 
-    /// The secret of this name.
     #[must_use]
     pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
         self.indexes.secret_names.of(name).find_map(|id| self.secrets.get(&id))
@@ -236,13 +229,11 @@ impl Store {
         self.secrets.values()
     }
 
-    /// One config.
     #[must_use]
     pub fn config(&self, id: ConfigId) -> Option<&Arc<Config>> {
         self.configs.get(&id)
     }
 
-    /// The config of this name.
     #[must_use]
     pub fn config_named(&self, name: &str) -> Option<&Arc<Config>> {
         self.indexes.config_names.of(name).find_map(|id| self.configs.get(&id))
@@ -253,13 +244,11 @@ impl Store {
         self.configs.values()
     }
 
-    /// One resource.
     #[must_use]
     pub fn resource(&self, id: ResourceId) -> Option<&Arc<Resource>> {
         self.resources.get(&id)
     }
 
-    /// The resource of this kind and name.
     #[must_use]
     pub fn resource_named(&self, kind: &str, name: &str) -> Option<&Arc<Resource>> {
         let key = (kind.to_owned(), name.to_owned());
@@ -284,13 +273,13 @@ impl Store {
         resources.filter_map(|it| Some((it.name.clone(), VolumeRecord::decode(&it.payload).ok()?)))
     }
 
-    /// Who holds an address.
+    /// The holder of an address.
     #[must_use]
     pub fn lease(&self, network: NetworkId, address: Ipv4Addr) -> Option<Lease> {
         self.indexes.leases.get(&(network, address)).copied()
     }
 
-    /// Leased addresses of a network from this one on, in order.
+    /// The network's leased addresses from `first` upwards, in order.
     pub fn leases_from(
         &self,
         network: NetworkId,
@@ -300,7 +289,7 @@ impl Store {
         self.indexes.leases.range(range).map(|((_, address), _)| *address)
     }
 
-    /// What a request was answered, if it is among the last [`REQUESTS_KEPT_MAX`].
+    /// The cached result of a request, if it is among the last [`REQUESTS_KEPT_MAX`].
     #[must_use]
     pub fn answer(&self, request: RequestId) -> Option<ApplyResult> {
         self.answers.by_request.get(&request).copied()

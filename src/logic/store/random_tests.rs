@@ -1,5 +1,5 @@
-//! Random entries: the store against a plain model, and stores that came to the same index in
-//! different ways against each other.
+//! Property tests that compare the store with a simple model, and compare stores that reached the
+//! same index in different ways.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -21,7 +21,7 @@ use crate::model::sample;
 use crate::model::service::{NetworkAttachment, Service};
 use crate::model::task::{Address, Task};
 
-/// Ids are below this, so that writes meet each other; so are names.
+/// Upper bound for ids and names. Small, so that writes collide.
 const IDS: u128 = 4;
 
 fn name(n: u128) -> String {
@@ -114,7 +114,7 @@ fn an_entry() -> impl Strategy<Value = Entry> {
         an_id().prop_map(Precondition::Absent),
         (an_id(), 0..20u64).prop_map(|(id, version)| Precondition::Version(id, version)),
     ];
-    // Some requests come again.
+    // The small id range produces repeated requests.
     (0..30u128, vec(precondition, 0..2), vec(change, 0..5)).prop_map(
         |(request, preconditions, changes)| {
             let request = RequestId::new(request);
@@ -123,7 +123,7 @@ fn an_entry() -> impl Strategy<Value = Entry> {
     )
 }
 
-/// What the store should hold: objects by id with the index that wrote them.
+/// Reference model: objects by id, with the index that wrote them.
 #[derive(Default)]
 struct Model {
     objects: BTreeMap<ObjectId, (u64, Object)>,
@@ -155,7 +155,7 @@ impl Model {
         }
     }
 
-    /// The ids of the objects for which `key` says this, in order.
+    /// The ids of the objects that match the predicate, in order.
     fn ids(&self, is: impl Fn(&Object) -> bool) -> Vec<ObjectId> {
         let found = self.objects.iter().filter(|(_, (_, object))| is(object));
         found.map(|(id, _)| *id).collect()
@@ -178,7 +178,6 @@ fn services<'a>(found: impl Iterator<Item = &'a std::sync::Arc<Service>>) -> Vec
     found.map(|service| ObjectId::Service(service.id)).collect()
 }
 
-/// The tables.
 fn check_tables(store: &Store, model: &Model) {
     for (id, (version, _)) in &model.objects {
         assert_eq!(store.version(*id), Some(*version));
@@ -197,7 +196,7 @@ fn check_tables(store: &Store, model: &Model) {
     assert_eq!(store.tasks_len(), model.tasks(|_| true).len());
 }
 
-/// The indexes, as a walk over the tables would find them.
+/// Checks the indexes against a full scan of the model.
 fn check_indexes(store: &Store, model: &Model) {
     for n in 0..IDS {
         let (service, node) = (ServiceId::new(n), NodeId::new(n));
@@ -241,7 +240,7 @@ fn check_indexes(store: &Store, model: &Model) {
     }
 }
 
-/// A name that two have, which the manager does not allow, finds the first of them.
+/// With duplicate names, which the manager rejects, a lookup returns the lowest id.
 fn check_names(store: &Store, model: &Model, name: &str) {
     let first = |is: &dyn Fn(&Object) -> bool| model.ids(is).first().copied();
     let found = store.networks().find(|it| it.name == name).map(|it| it.id);
@@ -262,10 +261,10 @@ fn check_names(store: &Store, model: &Model, name: &str) {
 }
 
 proptest! {
-    /// One store applies, one follows it, one is restored at every entry and one at some entry and
-    /// applies from there on: all are the model.
+    /// Four stores must match the model: one applies entries, one replays them, one is restored
+    /// from a snapshot after every entry, and one is restored once and then applies entries.
     #[test]
-    fn the_store_is_the_model_whichever_way_it_came_there(
+    fn store_matches_model_after_apply_install_and_restore(
         entries in vec(an_entry(), 0..24), restart in 0..24usize,
     ) {
         let (mut store, mut follower, mut restarted, mut model) =
@@ -296,7 +295,7 @@ proptest! {
 }
 
 #[test]
-fn the_hash_sees_every_table() {
+fn hash_covers_every_table() {
     let all = fixture::store(sample::objects());
     let mut hashes = BTreeSet::from([all.hash()]);
     for (at, left_out) in sample::objects().iter().enumerate() {

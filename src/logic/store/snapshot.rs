@@ -1,4 +1,4 @@
-//! The store as bytes and back, and a number that tells two stores apart.
+//! Encodes and decodes store snapshots, and hashes a store for comparison.
 
 use std::sync::Arc;
 
@@ -20,15 +20,15 @@ use crate::model::{v1, v2};
 /// A snapshot cannot be written or read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// Writing it.
+    /// Encoding failed.
     #[error("cannot encode the snapshot of the store")]
     Encode(#[source] CodecError),
-    /// Reading it.
+    /// Decoding failed.
     #[error("cannot decode the snapshot of the store")]
     Decode(#[source] CodecError),
 }
 
-/// The tables in id order and the answers in the order of their requests.
+/// The tables in id order, and the cached request results in request order.
 #[derive(Serialize, Deserialize)]
 struct Snapshot {
     index: u64,
@@ -127,10 +127,10 @@ impl From<SnapshotV1> for Snapshot {
 }
 
 impl Store {
-    /// The whole store as bytes.
+    /// Encodes the whole store.
     ///
     /// # Errors
-    /// When it cannot be encoded.
+    /// Fails if the store cannot be encoded.
     pub fn snapshot(&self) -> Result<Vec<u8>, SnapshotError> {
         let answers = &self.answers;
         let snapshot = Snapshot {
@@ -154,10 +154,10 @@ impl Store {
             .map_err(SnapshotError::Encode)
     }
 
-    /// The store that [`Store::snapshot`] was made of.
+    /// Decodes the output of [`Store::snapshot`].
     ///
     /// # Errors
-    /// When the bytes are no snapshot that this release knows.
+    /// Fails if the bytes are not a snapshot in a version that this release supports.
     pub fn restore(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let limit = STORE_SNAPSHOT_BYTES_MAX;
         let snapshot: Snapshot =

@@ -1,4 +1,4 @@
-//! One object of the store, of whatever kind, shared.
+//! A shared reference to a stored object of any kind.
 
 use std::sync::Arc;
 
@@ -14,29 +14,20 @@ use crate::model::resource::Resource;
 use crate::model::service::Service;
 use crate::model::task::Task;
 
-/// One object as it is or was stored. A clone copies no object.
+/// A current or past version of a stored object. Cloning does not copy the object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stored {
-    /// The cluster.
     Cluster(Arc<Cluster>),
-    /// A node.
     Node(Arc<Node>),
-    /// A network.
     Network(Arc<Network>),
-    /// A service.
     Service(Arc<Service>),
-    /// A task.
     Task(Arc<Task>),
-    /// A secret.
     Secret(Arc<Secret>),
-    /// A config.
     Config(Arc<Config>),
-    /// A resource.
     Resource(Arc<Resource>),
 }
 
 impl Stored {
-    /// The object's name.
     #[must_use]
     pub fn id(&self) -> ObjectId {
         match self {
@@ -51,7 +42,7 @@ impl Stored {
         }
     }
 
-    /// Version and times.
+    /// The object's version and timestamps.
     #[must_use]
     pub fn meta(&self) -> Meta {
         match self {
@@ -66,7 +57,7 @@ impl Stored {
         }
     }
 
-    /// Bytes of what users put into it; small ones count as none.
+    /// Size of the user-supplied data. Object kinds that are always small count as zero.
     pub(super) fn payload_bytes(&self) -> usize {
         match self {
             Self::Secret(secret) => secret.data.len(),
@@ -79,14 +70,14 @@ impl Stored {
     }
 }
 
-/// A spec may be as large as an entry, and each of its tasks holds one.
+/// The encoded size. A spec can be as large as an entry, and every task holds a copy.
 fn size<T: Serialize>(object: &T) -> usize {
     let size = postcard::ser_flavors::Size::default();
     postcard::serialize_with_flavor(object, size).unwrap_or(0)
 }
 
 impl Effect {
-    /// What was written; `None` when it was removed.
+    /// The written object, or `None` for a removal.
     #[must_use]
     pub fn stored(&self) -> Option<Stored> {
         match self {
@@ -104,7 +95,7 @@ impl Effect {
 }
 
 impl Store {
-    /// One object; `None` when it is not there.
+    /// Looks up an object of any kind.
     #[must_use]
     pub fn get(&self, id: ObjectId) -> Option<Stored> {
         match id {
@@ -121,7 +112,7 @@ impl Store {
         }
     }
 
-    /// Version of an object; `None` when it is not there.
+    /// The object's version, or `None` if it does not exist.
     #[must_use]
     pub fn version(&self, id: ObjectId) -> Option<u64> {
         self.get(id).map(|object| object.meta().version)

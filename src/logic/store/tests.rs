@@ -1,4 +1,4 @@
-//! `apply` case by case.
+//! Unit tests of `Store::apply`.
 
 use super::{ApplyResult, Lease, OWN_REQUEST, REQUESTS_KEPT_MAX, Store};
 use crate::base::id::{ClusterId, NetworkId, RequestId, ServiceId, TaskId};
@@ -22,7 +22,7 @@ fn put_task(task: Task) -> Change {
 }
 
 #[test]
-fn an_entry_is_applied_whole_or_not_at_all() {
+fn entry_is_applied_atomically() {
     let mut store = Store::default();
     let id = ObjectId::Service(ServiceId::new(1));
     let absent = vec![Precondition::Absent(id)];
@@ -44,7 +44,7 @@ fn an_entry_is_applied_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_retried_request_gets_its_first_answer_and_changes_nothing() {
+fn retried_request_returns_its_first_result_and_changes_nothing() {
     let mut store = Store::default();
     let create = entry(9, Vec::new(), vec![put_service(1, "web")]);
     store.apply(1, &create);
@@ -58,7 +58,7 @@ fn a_retried_request_gets_its_first_answer_and_changes_nothing() {
 }
 
 #[test]
-fn the_oldest_answers_are_forgotten_and_own_work_is_not_kept() {
+fn oldest_results_are_evicted_and_own_requests_are_not_cached() {
     let mut store = Store::default();
     let kept = u64::try_from(REQUESTS_KEPT_MAX).unwrap();
     for index in 1..=kept + 1 {
@@ -73,7 +73,7 @@ fn the_oldest_answers_are_forgotten_and_own_work_is_not_kept() {
 }
 
 #[test]
-fn a_snapshot_that_is_damaged_is_refused() {
+fn truncated_snapshot_is_rejected() {
     let mut store = Store::default();
     store.apply(1, &entry(1, Vec::new(), vec![put_service(1, "web")]));
     let bytes = store.snapshot().unwrap();
@@ -84,7 +84,7 @@ fn a_snapshot_that_is_damaged_is_refused() {
 }
 
 #[test]
-fn a_request_is_not_repeated_after_a_restart_either() {
+fn request_deduplication_survives_a_restart() {
     let mut store = Store::default();
     let kept = u64::try_from(REQUESTS_KEPT_MAX).unwrap();
     for index in 1..=kept {
@@ -94,15 +94,15 @@ fn a_request_is_not_repeated_after_a_restart_either() {
     store.apply(kept + 1, &entry(900_000, stale.clone(), vec![put_service(1, "web")]));
     let mut restored = Store::restore(&store.snapshot().unwrap()).unwrap();
     for store in [&mut store, &mut restored] {
-        // What did not hold does not hold for the retry, even if it would now.
+        // A retry of a stale request stays stale, whatever the current state.
         store.apply(kept + 2, &entry(900_001, Vec::new(), vec![put_task(fixture::task(1, 1))]));
         assert_eq!(store.answer(RequestId::new(900_000)), Some(ApplyResult::Stale));
         let again = store.apply(kept + 3, &entry(900_000, stale.clone(), Vec::new()));
         assert_eq!(again.result, ApplyResult::Stale);
-        // The oldest ones made room, in the order in which they came.
+        // The oldest results were evicted in arrival order.
         let answers = [1, 2, 3, 4].map(|n| store.answer(RequestId::new(n)).is_some());
         assert_eq!(answers, [false, false, true, true]);
-        // One that is forgotten is taken for a new one, and its answer is kept again.
+        // An evicted request is treated as new, and its result is cached again.
         let new = store.apply(kept + 4, &entry(1, Vec::new(), vec![put_service(1, "web")]));
         assert_eq!(new.result, ApplyResult::Created(ObjectId::Service(ServiceId::new(1))));
         assert_eq!(store.answer(RequestId::new(3)), None);
@@ -111,7 +111,7 @@ fn a_request_is_not_repeated_after_a_restart_either() {
 }
 
 #[test]
-fn each_precondition_is_of_its_kind_and_version() {
+fn preconditions_work_for_every_object_kind() {
     let objects = sample::objects();
     for object in &objects {
         let id = object.id();
@@ -128,7 +128,7 @@ fn each_precondition_is_of_its_kind_and_version() {
             let applied = store.apply(store.index() + 1, &entry);
             assert_eq!(applied.result == ApplyResult::Done, holds, "{precondition:?}");
         }
-        // Written again it has another version, the time when it was made stays.
+        // Rewriting the object changes its version but not its creation time.
         let index = store.index() + 1;
         let again =
             Entry { time: Wall(9), ..entry(50, Vec::new(), vec![Change::Put(object.clone())]) };
@@ -146,7 +146,7 @@ fn each_precondition_is_of_its_kind_and_version() {
 }
 
 #[test]
-fn times_are_those_of_the_first_and_the_last_write() {
+fn timestamps_come_from_the_first_and_last_write() {
     let mut store = Store::default();
     for (index, time) in [(1, 5), (2, 9)] {
         let put = vec![put_service(1, "web")];
@@ -158,7 +158,7 @@ fn times_are_those_of_the_first_and_the_last_write() {
 }
 
 #[test]
-fn an_entry_tells_what_each_write_took_the_place_of() {
+fn apply_returns_the_previous_value_of_each_write() {
     let mut store = Store::default();
     let id = ObjectId::Service(ServiceId::new(1));
     let changes = vec![Change::Remove(id), put_service(1, "web"), put_service(1, "db")];
@@ -181,7 +181,7 @@ fn the_cluster_is_removed_by_its_own_id_only() {
 }
 
 #[test]
-fn an_address_that_is_given_on_in_one_entry_is_its_new_holders() {
+fn address_transferred_within_one_entry_belongs_to_the_new_holder() {
     let (network, address) = (NetworkId::new(1), [10, 0, 0, 2].into());
     let addresses = vec![Address { network, address }];
     let old = Task { addresses: addresses.clone(), ..fixture::task(1, 1) };
@@ -189,7 +189,7 @@ fn an_address_that_is_given_on_in_one_entry_is_its_new_holders() {
     new.vips = addresses;
     let mut store = fixture::store(vec![Object::Task(Box::new(old))]);
     assert_eq!(store.lease(network, address), Some(Lease::Task(fixture::task(1, 1).id)));
-    // Taken before it is given back.
+    // The new holder takes the address before the old one releases it.
     let changes = vec![Change::Put(Object::Service(Box::new(new))), put_task(fixture::task(1, 1))];
     store.apply(2, &entry(1, Vec::new(), changes));
     assert_eq!(store.lease(network, address), Some(Lease::Service(ServiceId::new(2))));

@@ -1,4 +1,4 @@
-//! Templates: every field, every error, and whatever anybody types.
+//! Tests of template expansion: every field, every error and arbitrary input.
 
 use proptest::prelude::*;
 
@@ -70,7 +70,7 @@ fn every_field() {
 }
 
 #[test]
-fn a_global_task_has_its_node_for_a_slot() {
+fn global_task_uses_its_node_as_slot() {
     let task = Task { slot: 0, node: Some(NODE), ..task() };
     let node = NODE.to_string();
     assert_eq!(expanded("{{.Task.Slot}}", &task), Ok(node.clone()));
@@ -79,14 +79,14 @@ fn a_global_task_has_its_node_for_a_slot() {
 }
 
 #[test]
-fn trim_markers_take_the_spaces_that_are_written() {
+fn trim_markers_remove_only_literal_whitespace() {
     for (text, value) in [
         ("a  {{- .Task.Slot}}  b", "a4  b"),
         ("a  {{.Task.Slot -}}  b", "a  4b"),
         ("a \t\r\n{{- .Task.Slot -}} \t\r\n b", "a4b"),
         ("{{.Task.Slot -}}  {{- .Task.Slot}}", "44"),
         ("{{- .Task.Slot -}}", "4"),
-        // What an action gave stays as it is, and so does what Go does not take for a space.
+        // Action output and characters that Go does not treat as whitespace are preserved.
         ("{{.Service.Labels.spaces}}{{- .Task.Slot}}", " x 4"),
         ("{{.Service.Labels.spaces}} {{- .Task.Slot}}", " x 4"),
         ("a\u{a0}{{- .Task.Slot -}}\u{a0}b", "a\u{a0}4\u{a0}b"),
@@ -96,7 +96,7 @@ fn trim_markers_take_the_spaces_that_are_written() {
 }
 
 #[test]
-fn what_is_no_template_is_refused_with_or_without_a_task() {
+fn invalid_template_is_rejected_with_or_without_a_task() {
     for (text, error) in [
         ("{{", "unclosed action"),
         ("a {{.Task.Slot", "unclosed action"),
@@ -159,7 +159,7 @@ fn volume(name: &str) -> Mount {
 
 fn container(env: &str, hostname: &str, mounts: Vec<Mount>) -> ContainerSpec {
     let (env, hostname) = (vec![env.to_owned()], hostname.to_owned());
-    // Only where Docker does: not in the image, nor in labels.
+    // As in Docker, the image and labels are not expanded.
     let image = "{{.Nope}}".to_owned();
     ContainerSpec { env, hostname, mounts, image, ..ContainerSpec::default() }
 }
@@ -202,7 +202,7 @@ fn an_error_names_the_value() {
     assert!(error.contains(&format!("\"A={}\"…", "é".repeat(98))), "{error}");
 }
 
-/// Pieces that templates are made of, in any order.
+/// Random concatenations of template fragments.
 fn pieces() -> impl Strategy<Value = String> {
     const PIECES: &[&str] = &[
         "{{",
@@ -232,18 +232,18 @@ fn pieces() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn nothing_that_is_typed_does_harm(text in prop_oneof![pieces(), any::<String>()]) {
+    fn arbitrary_input_is_validated_and_expanded_consistently(text in prop_oneof![pieces(), any::<String>()]) {
         let with = expanded(&text, &task());
         prop_assert_eq!(with.is_ok(), expand(&text, None).is_ok(), "checked as it is expanded");
         if let Ok(result) = with {
             prop_assert!(result.len() <= EXPANDED_BYTES_MAX);
-            // Values of the task have no braces: nothing is expanded twice.
+            // The task's values contain no braces, so nothing is expanded twice.
             prop_assert!(!text.contains("{{") || result != text);
         }
     }
 
     #[test]
-    fn a_text_without_an_action_stays_as_it_is(text in any::<String>()) {
+    fn text_without_actions_is_unchanged(text in any::<String>()) {
         let text = text.replace("{{", "{");
         prop_assume!(!text.contains("{{"));
         prop_assert_eq!(expanded(&text, &task()), Ok(text.clone()));

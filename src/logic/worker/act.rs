@@ -1,4 +1,4 @@
-//! What is done to tasks: the next action of each, and what an action that ended means.
+//! Issues the next action for each task and handles the outcomes of finished actions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -19,7 +19,8 @@ use crate::model::resource::Generic;
 use crate::model::task::{Task, TaskState};
 
 impl Worker {
-    /// Issues what is to be done next to each task; true when one could not be issued.
+    /// Issues each task's next action. Returns true if one could not be issued and another pass is
+    /// needed.
     pub(super) fn act(&mut self, now: Now, out: &mut Vec<Output>) -> bool {
         let (mut gone, mut again) = (Vec::new(), false);
         let applied = self.routes.applied();
@@ -44,7 +45,7 @@ impl Worker {
                         self.files.explain_wait(machine, now, out);
                     }
                 }
-                // What had the address is on its way out, and its end comes back here.
+                // The previous holder of the address is being removed, which triggers another pass.
                 Step::Act(Doing::Prepare) if !take_addresses(&mut holders, *id, machine) => {}
                 Step::Wait(at) => machine.wake = Some(at),
                 // Reporting the removal would release the addresses.
@@ -80,10 +81,10 @@ impl Worker {
             }
         }
         for id in gone {
-            // Of what the managers do not have on this node they are told nothing: they may be about to
-            // give it to this node anew, and would take that for removed.
+            // Do not report tasks that the managers have not assigned to this node. They may be
+            // about to assign the task here again, and would treat it as removed.
             let told = self.tasks.remove(&id).is_some_and(|it| it.own.is_none() && !it.gone);
-            // While something of its chain is left, that has its addresses.
+            // The remaining tasks of its chain still hold its addresses.
             if told && !self.chains.contains_key(&id) {
                 self.report.removed.push(id);
             }
@@ -91,7 +92,7 @@ impl Worker {
         again
     }
 
-    /// An action ended.
+    /// Handles the outcome of an action.
     pub(super) fn acted(&mut self, now: Now, id: TaskId, outcome: Outcome) {
         let Some(machine) = self.tasks.get_mut(&id) else { return };
         let Some(doing) = machine.doing.take() else { return };
@@ -106,7 +107,7 @@ impl Worker {
                 machine.retry = None;
                 machine.started(now, pid);
                 if machine.exit.is_some() {
-                    // It ended before its start was told: both are told, in order.
+                    // The process exited before its start was reported. Report both, in order.
                     if machine.own.is_none() {
                         self.report.statuses.push((id, machine.status.clone()));
                     }
@@ -136,7 +137,7 @@ impl Worker {
                 machine.status.pid = 0;
             }
             Outcome::Failed { err, temporary, starting } => {
-                // Without a manager there is nobody who could do better.
+                // Give up only while connected: without a manager, nothing can reschedule the task.
                 let enough = self.session.is_open() && machine.is_tried_enough(now.mono);
                 failed(machine, now, doing, err, temporary && !enough, starting);
             }
@@ -171,8 +172,8 @@ impl PinnedAddresses {
     }
 }
 
-/// Whose addresses are on this machine. The managers give none out twice, but those that go on after
-/// a majority was given up do not know of all that was given out before.
+/// Maps each address in use on this host to its task. Managers never allocate an address twice, but
+/// after a forced recovery from quorum loss they may not know all earlier allocations.
 fn holders(tasks: &BTreeMap<TaskId, Machine>) -> BTreeMap<Held, TaskId> {
     let holds = |machine: &Machine| match machine.host {
         Host::Empty | Host::Cleaned => machine.doing == Some(Doing::Prepare),
@@ -182,7 +183,7 @@ fn holders(tasks: &BTreeMap<TaskId, Machine>) -> BTreeMap<Held, TaskId> {
     holding.flat_map(|(id, it)| addresses(it).map(|at| (at, *id))).collect()
 }
 
-/// False while another task has one of them.
+/// Claims the task's addresses. Returns false while another task holds one of them.
 fn take_addresses(holders: &mut BTreeMap<Held, TaskId>, id: TaskId, machine: &Machine) -> bool {
     let free = addresses(machine).all(|at| holders.get(&at).is_none_or(|holder| *holder == id));
     if free {
@@ -213,9 +214,9 @@ fn kill(machine: &mut Machine, now: Now) -> Action {
     Action::Kill
 }
 
-/// The record that goes along with an action, where it says something new. No signal waits for a
-/// slow card: another may have the slot already, and a lease may run out at any time. What is stopped
-/// is recorded when it has ended, before its address is told to be free.
+/// The task record to persist with an action, if it changed. Signals carry no record, so that they
+/// never wait for a slow SD card: another task may already have the slot, and a lease can expire at
+/// any time. A stopped task is recorded after it exits and before its address is reported as free.
 fn record(
     machine: &mut Machine,
     doing: Doing,
@@ -237,7 +238,7 @@ fn networks_of(task: &Task, networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec
     leased.map(|network| network.as_ref().clone()).collect()
 }
 
-/// What is needed to make the container, or the reason why it cannot be made.
+/// Builds the action that creates the container. On failure, rejects the task and returns `None`.
 fn prepare(
     machine: &mut Machine,
     now: Now,
@@ -267,7 +268,7 @@ fn prepare(
     }
     machine.kept = Some(machine.keeps());
     machine.recorded_addresses.clone_from(&task.addresses);
-    // From here on an end is that of the container that is made now.
+    // From now on, any exit belongs to the new container.
     machine.exit = None;
     let networks = networks_of(&task, networks);
     Some(Action::Prepare(Box::new(Prepare {
@@ -282,7 +283,7 @@ fn prepare(
     })))
 }
 
-/// An action did not work.
+/// Handles a failed action.
 fn failed(
     machine: &mut Machine,
     now: Now,
@@ -313,9 +314,9 @@ fn failed(
                 machine.set(TaskState::Failed, now.wall, "starting", err);
             }
         }
-        // The signal that was not sent is followed by SIGKILL, which is tried again.
+        // A failed stop signal is followed by SIGKILL, which is retried.
         Doing::Stop | Doing::Kill => {}
-        // Perhaps it was the record that could not be written: what it says is not known.
+        // The record write may be what failed, so its content is unknown.
         Doing::Clean | Doing::Remember => {
             machine.kept = machine.kept_before;
             machine.try_again(now);

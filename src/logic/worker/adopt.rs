@@ -1,4 +1,4 @@
-//! What a manager's word makes of a task that is here, and what the silence of all managers does.
+//! Reconciles a local task with a manager's assignment, or resumes it if no manager responds.
 
 use std::sync::Arc;
 
@@ -7,22 +7,24 @@ use super::machine::{Host, Machine, Wanted};
 use crate::base::time::Now;
 use crate::model::task::{Task, TaskState, TaskStatus};
 
-/// Error of a task that was running when its node went down, and is not to be started twice.
+/// Error for a task that was running when its node went down and must not start twice.
 const ERR_WENT_DOWN: &str = "its node went down";
 
 impl Machine {
-    /// A new assignment of the same task; `whole` when it is one of all that there are.
+    /// Applies a new assignment of this task. `whole` is true if it is part of a complete
+    /// assignment set.
     pub(super) fn assign(&mut self, now: Now, task: &Arc<Task>, whole: bool) {
         if task.desired != self.task.desired {
             self.retry = None;
         }
         let first = !std::mem::replace(&mut self.assigned, true);
         let adopted = self.own.take().is_some();
-        // All that there is is exact, also on what this worker let run by itself and does not yet.
+        // A complete set is authoritative, also for a task that this worker decided to run on its
+        // own and has not started yet.
         let exact = (first || whole) && self.host != Host::Running;
         let known = if exact { task.desired } else { self.task.desired };
         let most = task.desired.max(known);
-        // What a lost majority had removed ends like any other, and its slot gets another task.
+        // A task removed by a since-lost quorum shuts down normally, and its slot gets a new task.
         let desired = if most > task.desired { most.min(TaskState::Shutdown) } else { most };
         self.gone = false;
         self.task = if task.desired == desired {
@@ -45,7 +47,8 @@ impl Machine {
         }
     }
 
-    /// No manager came in time, or none has adopted it yet: it goes on as it was found.
+    /// Resumes the task from its recovered state, because no manager responded in time or none has
+    /// adopted it yet.
     pub(super) fn release(&mut self, now: Now) {
         if !std::mem::replace(&mut self.assigned, true) {
             let told = self.status.clone();
@@ -53,14 +56,14 @@ impl Machine {
         }
     }
 
-    /// A successor of it is there: it has ended, and how is known or is not.
+    /// Marks the task as terminated because a successor exists. Uses the recorded exit, if any.
     pub(super) fn supersede(&mut self, now: Now) {
         self.end_as_recorded();
         let err = "its end was not recorded".to_owned();
         self.set(TaskState::Failed, now.wall, "started", err);
     }
 
-    /// What the manager knows of a task, when the worker may know less or the manager may.
+    /// Merges the manager's status with the local one. Either may be out of date.
     fn adopt(&mut self, now: Now, told: &TaskStatus) {
         let ended = told.state.is_terminal() && !self.is_over();
         if ended || told.state > self.status.state {
@@ -79,7 +82,7 @@ impl Machine {
                 }
                 if self.status.state == TaskState::Running {
                     self.status.ports = self.host_ports();
-                    // A shim that was too busy to tell says it to nobody later.
+                    // A shim that was too busy to report its pid does not report it later.
                     if self.pid == 0 {
                         self.pid = self.status.pid;
                     }
@@ -95,13 +98,13 @@ impl Machine {
         }
     }
 
-    /// What went down with the machine starts again, if it is still wanted.
+    /// Whether the task was stopped by a reboot and should restart.
     fn starts_again(&self) -> bool {
         let wanted = self.wanted() == Wanted::Running && !self.runs_once();
         self.rebooted && self.host == Host::Ended && wanted
     }
 
-    /// It was started and never is to be again; what became of it nobody has seen.
+    /// Whether a run-once task was started and its outcome is unknown.
     fn has_run_once(&self) -> bool {
         let began = self.status.state >= TaskState::Starting;
         self.runs_once() && began && self.wanted() == Wanted::Running

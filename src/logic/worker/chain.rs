@@ -1,17 +1,18 @@
-//! What the worker does for a slot while it is cut off from the managers: it makes the successor of
-//! a task that ended, and tells the chain of them at the next session.
+//! Restarts tasks while the worker is disconnected from the managers. The worker creates a
+//! successor for a task that exited, and reports the resulting chain of successors in the next
+//! session. The base is the last task of the slot that the managers know.
 //!
-//! The manager's rules apply (`orchestrator::restart`): condition, delay, attempts and window of the
-//! task's policy, and a delay that doubles while tasks fail soon after their start. Counts that are
-//! only in memory are lost with the daemon, which can only forget attempts.
+//! The manager's rules apply (`orchestrator::restart`): the policy's condition, delay, attempts and
+//! window, and a delay that doubles while tasks fail soon after starting. In-memory counts are lost
+//! when the daemon restarts, which can only undercount attempts.
 //!
-//! A successor has its base's slot, address and mounts, an id that the managers would give it, too
-//! ([`TaskId::successor`]), and a record that says whose it is before anything of it is made. The
-//! task before it has nothing on the machine any more by then but its log and exit record.
+//! A successor has its base's slot, address and mounts, and the id that the managers would also
+//! give it ([`TaskId::successor`]). Its record names its base before anything else is created. By
+//! then, only the log and exit record of its predecessor remain on the host.
 //!
-//! **Invariants:** of a chain at most the newest task is not over. A base's address is told to be
-//! free only when nothing of its chain is left. No successor is made while a session is open, and
-//! none of a task with on-disconnect=stop.
+//! **Invariants:** only the newest task of a chain can be non-terminal. A base's address is
+//! reported as free only when nothing of its chain remains. No successor is created while a session
+//! is open, or for a task with on-disconnect=stop.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,43 +28,43 @@ use crate::model::object::Meta;
 use crate::model::service::{RestartCondition, RestartPolicy};
 use crate::model::task::{Task, TaskState, TaskStatus};
 
-/// Ended successors of one chain that are kept for the report; the oldest go first.
+/// Terminated successors kept per chain for the report; the oldest are dropped.
 pub const CHAIN_MAX: usize = 5;
 
-/// Ends that are remembered of one chain for the policy's window. A window with more attempts than
-/// that is taken to hold just as many.
+/// Exit times kept per chain for the policy's window. The attempts counted in a window are capped
+/// at this.
 const ENDS_MAX: usize = 64;
 
-/// Failures in a row that get the policy's own delay.
+/// Consecutive failures that use the policy's delay before backoff starts.
 const PLAIN_FAILURES: u32 = 3;
 
-/// Shortest delay that is doubled.
+/// Minimum base delay for the backoff.
 const BACKOFF_MIN: Span = Span::from_secs(1);
 
-/// Message of a successor before it runs.
+/// Status message of a successor before it runs.
 pub const MESSAGE_SUCCESSOR: &str = "restarted by its node without a manager";
 
-/// The successors of one task that no manager has decided on.
+/// The successors of one task that no manager has adopted or rejected yet.
 #[derive(Debug, Default)]
 pub(super) struct Chain {
-    /// Oldest first; all but the last have ended.
+    /// Oldest first; all but the last have terminated.
     members: Vec<TaskId>,
-    /// How many were made since the task that their ids follow from.
+    /// Number of successors created since the root task from which their ids derive.
     made: u32,
-    /// How many of them were adopted: their ends are the managers' to count.
+    /// Number of those that were adopted. The managers count their exits.
     adopted: u32,
-    /// How many in a row, before the last, ended soon after their start.
+    /// Consecutive early exits, excluding the newest member.
     failures: u32,
-    /// When they ended, without the last.
+    /// Exit times, excluding the newest member.
     ends: VecDeque<Wall>,
-    /// What the manager was told in this session.
+    /// What was last reported to the manager in this session.
     told: Option<Adopted>,
-    /// Decided against: it is kept until nothing of it is left.
+    /// The manager rejected the chain. It is kept until its tasks are removed.
     pub(super) refused: bool,
 }
 
 impl Chain {
-    /// The only one that may not be over.
+    /// The only member that can be non-terminal.
     pub(super) fn newest(&self) -> Option<TaskId> {
         self.members.last().copied()
     }
@@ -72,18 +73,18 @@ impl Chain {
 /// The tasks of one slot on this node.
 #[derive(Default)]
 struct Slot {
-    /// One may run, or still does.
+    /// A task is running or may run.
     busy: bool,
     /// An earlier task of the slot has ended on this node.
     had_task: bool,
-    /// One waits until the manager lets it run.
+    /// A prepared task that waits for the manager to start it.
     ready: Option<TaskId>,
-    /// The newest that has ended and is still wanted.
+    /// The newest terminated task whose desired state is still running.
     ended: Option<(u32, Wall, TaskId)>,
 }
 
-/// The chains of what was found at start. All but the newest of each have ended, whatever their
-/// records say.
+/// Rebuilds the chains from the tasks recovered at startup. All but the newest member of each count
+/// as terminated, regardless of their records.
 pub(super) fn found(tasks: &mut BTreeMap<TaskId, Machine>, now: Now) -> BTreeMap<TaskId, Chain> {
     let mut chains: BTreeMap<TaskId, Chain> = BTreeMap::new();
     let own = |machine: &Machine| Some((machine.task.adopted_from?, machine.own?, machine.task.id));
@@ -102,14 +103,14 @@ pub(super) fn found(tasks: &mut BTreeMap<TaskId, Machine>, now: Now) -> BTreeMap
 }
 
 impl Machine {
-    /// Its addresses are its successor's now.
+    /// Drops the task's addresses, which now belong to its successor.
     fn hand_on(&mut self) {
         self.task = Arc::new(Task { addresses: Vec::new(), ..self.task.as_ref().clone() });
     }
 }
 
 impl Worker {
-    /// While cut off: a successor for each slot whose task has ended.
+    /// While disconnected, creates a successor for each slot whose task has terminated.
     pub(super) fn succeed(&mut self, now: Now) {
         self.succeed_at = None;
         let Some(from) = self.session.autonomous_from() else { return };
@@ -150,8 +151,8 @@ impl Worker {
         mounts.any(|it| it.needs_single_writer() && !(slot.had_task && it.is_node_local()))
     }
 
-    /// Lets a task run that waits for the manager's word, since all before it have ended. Gives the
-    /// time to look again.
+    /// Starts a prepared task without the manager, since its predecessors have terminated. Returns
+    /// the time to retry if the restart delay has not passed.
     fn promote(&mut self, now: Now, id: TaskId, from: Time) -> Option<Time> {
         let machine = self.tasks.get_mut(&id).filter(|machine| !machine.is_leased())?;
         let due = from + machine.task.spec.restart.delay;
@@ -163,10 +164,10 @@ impl Worker {
         None
     }
 
-    /// Makes the successor of a task that has ended, when it is time. Gives the time to look again.
+    /// Creates the successor of a terminated task. Returns the time to retry if it is not due yet.
     fn replace(&mut self, now: Now, id: TaskId, from: Time) -> Option<Time> {
         let machine = self.tasks.get(&id).filter(|machine| !machine.is_leased())?;
-        // Ids follow from the task that the first of them was made of, adopted ones included.
+        // Ids derive from the root of the chain, even after some members were adopted.
         let root = machine.own.and(machine.task.adopted_from).unwrap_or(id);
         let of = self.chains.iter().find(|(_, chain)| chain.members.contains(&id));
         let (base, chain) = of.map_or((id, None), |(base, chain)| (*base, Some(chain)));
@@ -205,7 +206,7 @@ impl Worker {
         None
     }
 
-    /// Whether the policy lets the task have a successor.
+    /// Whether the restart policy allows a successor.
     fn allowed(&self, now: Now, machine: &Machine, chain: Option<&Chain>) -> bool {
         let task = &machine.task;
         let policy = &task.spec.restart;
@@ -225,7 +226,7 @@ impl Worker {
             | TaskState::Orphaned => return false,
         };
         let condition = match policy.condition {
-            // What a job has completed is done.
+            // A completed job task is not restarted.
             RestartCondition::Any => failed || task.desired != TaskState::Complete,
             RestartCondition::OnFailure => failed,
             RestartCondition::None => false,
@@ -252,8 +253,8 @@ impl Worker {
         ended.saturating_add(own) <= policy.max_attempts
     }
 
-    /// A chain that was adopted as it was told has grown before that was known here: what was made
-    /// since hangs on the last that was adopted, which has the addresses now.
+    /// Handles chains that grew between being reported and being adopted. The last adopted member
+    /// now holds the addresses and becomes the base of the newer ones.
     fn rebase(&mut self, now: Now) {
         let Self { tasks, chains, .. } = self;
         let known = |id: &TaskId| tasks.get(id).is_some_and(|it| it.own.is_none());
@@ -275,7 +276,7 @@ impl Worker {
             }
             let left = chain.members.len();
             chain.adopted = chain.made.saturating_sub(u32::try_from(left).unwrap_or(u32::MAX));
-            // Of those that are the managers' to count now.
+            // Drop the exits that the managers now count.
             let counted = chain.ends.len().saturating_sub(left - 1);
             chain.ends.drain(..counted);
             if let Some(machine) = tasks.get_mut(&old) {
@@ -285,12 +286,12 @@ impl Worker {
         }
     }
 
-    /// What a set of assignments says of the chains: adopted, refused or nothing yet.
+    /// Updates each chain from the assignments: adopted, rejected or still undecided.
     pub(super) fn decide(&mut self, now: Now, complete: bool) {
         self.rebase(now);
         let Self { tasks, chains, .. } = self;
         chains.retain(|base, chain| {
-            // Nothing was left of it, not even a record; what has a successor has ended.
+            // The base had no local record, but a task with a successor must have terminated.
             if let Some(base) = tasks.get_mut(base).filter(|base| !base.is_over()) {
                 base.supersede(now);
             }
@@ -317,7 +318,7 @@ impl Worker {
         });
     }
 
-    /// Tells of each chain what the manager does not know.
+    /// Reports the chains that changed since the last report.
     pub(super) fn tell_chains(&mut self) {
         let Self { tasks, chains, report, .. } = self;
         chains.retain(|base, chain| {
@@ -333,13 +334,13 @@ impl Worker {
         });
     }
 
-    /// Tasks whose end is told by their chain, and whose addresses it holds.
+    /// The base tasks. Their chains report their exit and hold their addresses.
     pub(super) fn bases(&self) -> BTreeSet<TaskId> {
         self.chains.keys().copied().collect()
     }
 }
 
-/// The chain as it is told.
+/// Builds the report for a chain.
 fn adopted(base: TaskId, chain: &Chain, tasks: &BTreeMap<TaskId, Machine>) -> Option<Adopted> {
     let (head, before) = chain.members.split_last()?;
     let head = tasks.get(head)?;
@@ -369,21 +370,21 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
             err: String::new(),
             pid: 0,
             exit_code: None,
-            // It takes the same numbers for ports that were left open.
+            // Reuse the dynamically assigned host ports.
             ports: status.ports.clone(),
         },
         ..task.clone()
     }
 }
 
-/// How many tasks in a row ended soon after their start, the one that has just ended included.
+/// Number of consecutive early exits, including this task's.
 fn failures(machine: &Machine, chain: Option<&Chain>) -> u32 {
     let ran = machine.started_at.map(|at| machine.ended_at.unwrap_or(at).since(at));
     let early = is_early_end(machine.status.state, ran);
     if early { chain.map_or(0, |chain| chain.failures).saturating_add(1) } else { 0 }
 }
 
-/// How long a successor waits after that many failures in a row.
+/// The restart delay after this many consecutive failures.
 fn delay(policy: &RestartPolicy, failures: u32) -> Span {
     let doublings = failures.saturating_sub(PLAIN_FAILURES).min(u64::BITS - 1);
     if doublings == 0 {

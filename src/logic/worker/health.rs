@@ -1,25 +1,25 @@
-//! Health checks: whether a container that runs is well, counted as Docker does (moby
-//! `daemon/health.go`).
+//! Container health checks, with Docker's semantics (moby `daemon/health.go`).
 //!
-//! A probe is one process in the container. It begins an interval after the start and after the end
-//! of the probe before; in the start period after the start interval. One that succeeds makes the
-//! container healthy. `retries` failures in a row make it unhealthy; in the start period of one that
-//! was never healthy they do not count. A probe that could not be run says nothing.
+//! A probe is one process in the container. It starts one interval after the container starts or
+//! the previous probe ends; during the start period, the start interval applies. One success makes
+//! the container healthy, and `retries` consecutive failures make it unhealthy. Failures during the
+//! start period do not count unless the container was already healthy. A probe that could not be
+//! run is ignored.
 //!
-//! **What follows.** A task stays `Starting`, out of the rotation, until it is healthy. One that is
-//! unhealthy leaves the rotation, is stopped like any other, and has failed when it has ended: whoever
-//! makes tasks replaces it. No container is unhealthy and well again.
+//! **Effects.** A task stays `Starting`, out of the load balancer rotation, until it is healthy. An
+//! unhealthy task leaves the rotation, is stopped normally, is marked as failed when it exits, and
+//! is then replaced. An unhealthy container never becomes healthy again.
 //!
-//! **After a restart of the daemon** the count begins anew. What a manager holds for running, or what
-//! no manager speaks of, stays in the rotation until it is found to be unhealthy: a restart takes
-//! nothing away from users.
+//! **After a daemon restart** the count resets. A task that the manager considers running, or that
+//! no manager has assigned yet, stays in the rotation until it is found unhealthy, so that a
+//! restart does not interrupt service.
 //!
-//! **Spread.** Tasks that start together do not probe together: a first probe comes up to a quarter
-//! of its interval sooner, one after a restart of the daemon at any time in its interval. How much is
-//! the task's own, the same in every run.
+//! **Jitter.** Tasks that start together do not probe together. The first probe runs up to a
+//! quarter of its interval early, or anywhere in the interval after a daemon restart. The offset
+//! derives from the task id and is the same in every run.
 //!
-//! **Invariants:** a task has at most one probe under way; none begins before the container runs or
-//! once it is to stop.
+//! **Invariants:** a task has at most one probe in progress. No probe starts before the container
+//! runs or once it is stopping.
 
 use super::Worker;
 use super::io::{Probe, Probed};
@@ -29,20 +29,20 @@ use crate::base::time::{Now, Span, Time};
 use crate::model::service;
 use crate::model::task::TaskState;
 
-/// Docker's time between two probes, and for one.
+/// Docker's default probe interval and timeout.
 const INTERVAL: Span = Span::from_secs(30);
 const TIMEOUT: Span = Span::from_secs(30);
 
-/// Docker's time between two probes in the start period.
+/// Docker's default probe interval during the start period.
 const START_INTERVAL: Span = Span::from_secs(5);
 
-/// Docker's number of failures in a row.
+/// Docker's default number of consecutive failures.
 const RETRIES: u32 = 3;
 
-/// Of what a probe printed, this many letters of its last line are told.
+/// Maximum characters of the last line of probe output to report.
 const LINE_CHARS_MAX: usize = 120;
 
-/// A check that is to be run, every default filled in.
+/// An enabled health check with all defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
     argv: Vec<String>,
@@ -54,9 +54,9 @@ pub struct Check {
 }
 
 impl Check {
-    /// What the service asks for, with the image's in place of what it leaves open (moby
-    /// `daemon/commit.go` `merge`). None where nothing is to be run: there is no check, it is turned
-    /// off (`NONE`), or it is of a kind that Docker does not run either.
+    /// Merges the service's health check over the image's (moby `daemon/commit.go` `merge`).
+    /// Returns `None` if there is no check, it is disabled (`NONE`), or Docker would not run its
+    /// type either.
     #[must_use]
     pub fn resolve(
         spec: Option<&service::Health>,
@@ -91,34 +91,34 @@ enum State {
     Unhealthy,
 }
 
-/// What is known of one container.
+/// The health state of one container.
 #[derive(Clone, Debug)]
 pub(super) struct Health {
     check: Check,
     state: State,
-    /// Held for well until it is found to be unhealthy.
+    /// Assumed healthy until found unhealthy.
     trusted: bool,
-    /// The start, or when it was found.
+    /// When the container was started or recovered.
     since: Time,
-    /// Failures in a row that count.
+    /// Consecutive counted failures.
     failures: u32,
-    /// When the next probe begins.
+    /// When the next probe starts.
     due: Time,
-    /// When the one under way was begun.
+    /// When the probe in progress started.
     begun: Option<Time>,
-    /// How the last one failed.
+    /// Why the last probe failed.
     why: String,
 }
 
 impl Health {
-    /// Of a container that has just started.
+    /// State for a container that just started.
     fn started(check: Check, now: Time, task: TaskId) -> Self {
         let first = check.first();
         let sooner = part(task, Span(first.0 / 4));
         Self::new(check, now, now + first - sooner)
     }
 
-    /// Of one that was found running.
+    /// State for a container that was found running at startup.
     fn found(check: Check, now: Time, task: TaskId) -> Self {
         let due = now + part(task, check.interval);
         Self { trusted: true, ..Self::new(check, now, due) }
@@ -145,7 +145,7 @@ impl Health {
         }
     }
 
-    /// Failures do not count yet.
+    /// Whether `at` is in the start period, where failures do not count.
     fn is_early(&self, at: Time) -> bool {
         self.state == State::Starting && !self.trusted && at < self.since + self.check.start_period
     }
@@ -186,7 +186,7 @@ impl Health {
 }
 
 impl Check {
-    /// From the start to the first probe.
+    /// Delay from container start to the first probe.
     fn first(&self) -> Span {
         if self.start_period > Span::ZERO {
             self.start_interval.min(self.interval)
@@ -196,35 +196,35 @@ impl Check {
     }
 }
 
-/// A part of `of` that is the task's own.
+/// A deterministic fraction of `of`, derived from the task id.
 fn part(task: TaskId, of: Span) -> Span {
     let low = u64::try_from(task.0.0 & u128::from(u64::MAX)).unwrap_or(0);
     let mixed = low.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-    // 24 bits of chance.
+    // Scale by a 24-bit fraction.
     Span(of.0 / (1 << 24) * mixed + of.0 % (1 << 24) * mixed / (1 << 24))
 }
 
 impl Machine {
-    /// It has just started: what it is held for begins anew.
+    /// Resets the health state for a container that just started.
     pub(super) fn watch_from_start(&mut self, now: Time) {
         let check = self.check.clone();
         self.health = check.map(|check| Health::started(check, now, self.task.id));
     }
 
-    /// It was found running.
+    /// Starts health checking for a container that was found running.
     pub(super) fn watch_from_now(&mut self, now: Time) {
         let check = self.check.clone();
         self.health = check.map(|check| Health::found(check, now, self.task.id));
     }
 
-    /// What was found running was not well yet as far as anybody knows.
+    /// Stops assuming that a recovered container is healthy, because it was never known to be.
     pub(super) fn distrust(&mut self) {
         if let Some(health) = &mut self.health {
             health.trusted = false;
         }
     }
 
-    /// It is well as far as anybody has looked.
+    /// Whether the task is healthy, is assumed healthy or has no health check.
     pub(super) fn is_good(&self) -> bool {
         self.health.as_ref().is_none_or(Health::is_good)
     }
@@ -233,7 +233,7 @@ impl Machine {
         self.health.as_ref().is_some_and(|health| health.state == State::Unhealthy)
     }
 
-    /// Its error, when it was stopped for being unhealthy and ended with this code (swarmkit
+    /// The error for a task that was stopped as unhealthy and exited with `code` (swarmkit
     /// `agent/exec`, dockerd's `ErrContainerUnhealthy`).
     pub(super) fn unhealthy_err(&self, code: i32) -> String {
         let exit =
@@ -242,14 +242,14 @@ impl Machine {
         format!("{exit}dockerexec: unhealthy container ({why})")
     }
 
-    /// When its next probe begins.
+    /// When the next probe starts.
     pub(super) fn probe_at(&self) -> Option<Time> {
         let runs = self.assigned && self.host == Host::Running && self.stopping.is_none();
         let health = self.health.as_ref().filter(|health| runs && health.begun.is_none())?;
         Some(health.due)
     }
 
-    /// Its probe, when that is due.
+    /// Starts the next probe if it is due.
     pub(super) fn probe(&mut self, now: Time) -> Option<Probe> {
         if self.probe_at().is_none_or(|at| now < at) {
             return None;
@@ -261,7 +261,7 @@ impl Machine {
 }
 
 impl Worker {
-    /// A probe ended.
+    /// Handles a probe result.
     pub(super) fn probed(&mut self, now: Now, id: TaskId, probed: &Probed) {
         let Some(machine) = self.tasks.get_mut(&id) else { return };
         let was_good = machine.is_good();
@@ -273,7 +273,7 @@ impl Worker {
         }
     }
 
-    /// Probes that are due; each task's wake-up comes with its next.
+    /// Issues the probes that are due and schedules each task's wake-up for its next one.
     pub(super) fn probe(&mut self, now: Now, out: &mut Vec<super::io::Output>) {
         for (id, machine) in &mut self.tasks {
             if let Some(probe) = machine.probe(now.mono) {
@@ -284,7 +284,7 @@ impl Worker {
     }
 }
 
-/// The state to show of what was found running.
+/// The state to report for a container that was found running.
 pub(super) const fn state_found(good: bool) -> TaskState {
     if good { TaskState::Running } else { TaskState::Starting }
 }
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_service_overrides_the_image_setting_by_setting() {
+    fn service_overrides_the_image_per_field() {
         let second = Span::from_secs(1);
         let image = Spec {
             interval: Some(second),
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_to_be_run_is_no_check() {
+    fn disabled_or_unknown_tests_resolve_to_none() {
         let image = spec(&["CMD", "x"]);
         assert_eq!(Check::resolve(None, None), None);
         assert_eq!(Check::resolve(Some(&spec(&["NONE"])), Some(&image)), None);
@@ -336,7 +336,7 @@ mod tests {
         for strange in [spec(&["CMD"]), spec(&["WAT", "x"])] {
             assert_eq!(Check::resolve(Some(&strange), Some(&image)), None);
         }
-        // Settings without a test are of no use without the image's.
+        // Settings alone are not a check if the image has no test either.
         assert_eq!(Check::resolve(Some(&Spec { retries: Some(1), ..Spec::default() }), None), None);
     }
 
@@ -346,7 +346,7 @@ mod tests {
         let mut parts: Vec<u64> = (1..=20).map(|n| part(TaskId::new(n), of).0).collect();
         parts.sort_unstable();
         assert!(parts.iter().all(|part| *part < of.0), "{parts:?}");
-        // Not in the same moment, and over most of the time.
+        // The offsets are distinct and span most of the interval.
         assert!(parts.windows(2).all(|two| two[1] - two[0] > 10_000), "{parts:?}");
         assert!(parts[19] - parts[0] > of.0 / 2, "{parts:?}");
         assert!(part(TaskId::new(u128::MAX), Span(u64::MAX)) < Span(u64::MAX), "no overflow");

@@ -1,13 +1,13 @@
-//! What the worker is told and what it wants done.
+//! Inputs and outputs of the worker state machine.
 //!
-//! **Order.** Outputs are performed in order, [`Output::Act`] on a bounded pool: two actions of one
-//! task are never under way at once, since the worker issues the next one only after the
-//! [`Input::Acted`] of the last. Every action is idempotent: the process may have died between
-//! doing it and telling so.
+//! **Order.** Outputs are performed in order, [`Output::Act`] on a bounded pool. Two actions of one
+//! task never overlap, because the worker issues the next only after [`Input::Acted`] for the
+//! previous one. Every action is idempotent, because the process can crash between performing and
+//! reporting it.
 //!
-//! **A session** with a leader begins with a complete set of assignments whose fence is accepted
-//! and ends with [`Input::SessionLost`]. Reports leave only while one is open: what happened
-//! outside of one is told at the start of the next.
+//! **A session** with a leader starts with a complete assignment set whose fence is accepted, and
+//! ends with [`Input::SessionLost`]. Reports are sent only during a session. Changes between
+//! sessions are reported at the start of the next.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -24,97 +24,88 @@ use crate::model::route::{BadRoute, ListenKey, RouteTable};
 use crate::model::service::ContainerSpec;
 use crate::model::task::Task;
 
-/// What the worker is told.
+/// An input to the worker.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The worker's `deadline()` has passed.
     Tick,
-    /// A manager's assignments. A complete set that is accepted begins a session.
+    /// A manager's assignments. An accepted complete set starts a session.
     Assignments(Assignments),
-    /// What the leader tells of the cluster's services. Without a leader the last word stays.
+    /// Mesh records from the leader. Without a leader, the last ones stay in effect.
     Mesh(mesh::Update),
-    /// The addresses of this machine's links: first of all, and when they have changed.
+    /// The addresses of the host's interfaces. Sent first, and again on every change.
     Links(Links),
-    /// The session with the leader ended, or the leader has not been heard for too long.
+    /// The session with the leader ended or timed out.
     SessionLost,
-    /// The node was removed from the cluster: its tasks run elsewhere, so nothing is wanted here any more.
+    /// The node was removed from the cluster. Its tasks run elsewhere, so all local tasks must
+    /// stop.
     Removed,
-    /// The leader was heard, with every answer to a ping: leases count from here. Causes no output but
+    /// The leader responded to a ping, which renews the lease. Causes no output except
     /// [`Output::Lease`].
     LeaderHeard {
-        /// When what the leader answers with this was sent to it, so that no delay on the way
-        /// makes a lease longer than the leader's own count.
+        /// When the ping was sent, so that network delay cannot extend the lease beyond the
+        /// leader's own count.
         at: Time,
-        /// This node is the only manager: nobody else could replace its tasks, so that no lease
-        /// runs out until this is said again with `false`.
+        /// This node is the only manager. Nothing else can replace its tasks, so leases do not
+        /// expire until this is `false` again.
         alone: bool,
     },
-    /// An action ended.
+    /// An action finished.
     Acted {
-        /// Whose.
         task: TaskId,
-        /// How.
         outcome: Outcome,
     },
     /// The file system that a task waits for after [`Outcome::AwaitsMount`] has been mounted.
     Mounted {
-        /// The task.
         task: TaskId,
     },
-    /// A probe ended, or will not be run.
+    /// A probe finished or was skipped.
     Probed {
-        /// Whose.
         task: TaskId,
-        /// How.
         probed: Probed,
     },
-    /// A container ended, asked to or not. May come more than once.
+    /// A container exited, whether or not it was asked to. May be delivered more than once.
     Exited {
-        /// Whose.
         task: TaskId,
-        /// How.
         exit: Exit,
     },
-    /// The proxy took the table of this generation (or refused some of its ports).
+    /// The proxy applied the route table of this generation, possibly refusing some ports.
     RoutesApplied {
-        /// Which table.
         generation: u64,
-        /// Ports that cannot be had, with the reason as the user is to read it.
+        /// Ports that could not be bound.
         refused: Vec<RefusedPort>,
     },
 }
 
-/// A port that cannot be had.
+/// A port that the proxy could not bind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RefusedPort {
-    /// Which.
     pub key: ListenKey,
-    /// Why.
+    /// The reason, for the user.
     pub reason: String,
 }
 
-/// How an action ended.
+/// The result of an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The image is there, the container is made.
+    /// The image is present and the container is created.
     Prepared {
-        /// Its health check, as service and image have it together.
+        /// The health check, merged from the service and the image.
         check: Option<Check>,
     },
-    /// The container's process runs.
+    /// The container's process is running.
     Started {
-        /// Its process id.
         pid: u32,
     },
-    /// The signal was sent, or there was nobody to send it to.
+    /// The signal was sent, or the process no longer existed.
     Signalled,
-    /// Nothing of the task is left but its log and exit record (kept for history).
+    /// Only the task's log and exit record remain, for history.
     Cleaned,
-    /// Nothing at all is left.
+    /// Everything was removed.
     Removed,
-    /// The record that was to be written is, or cannot be.
+    /// The attempt to write the task record finished, successfully or not.
     Remembered,
-    /// A start came too late for the task's lease: nothing was done.
+    /// The task's lease expired before the start, so nothing was done.
     Late,
     /// The task cannot be prepared until a file system is mounted. It waits without a time limit
     /// for [`Input::Mounted`].
@@ -124,108 +115,102 @@ pub enum Outcome {
         /// The reason, for the user.
         err: String,
     },
-    /// It did not work.
+    /// The action failed.
     Failed {
-        /// For the user: what was being done, to what, why not.
+        /// The message for the user: operation, object and cause.
         err: String,
-        /// A second try may work (network, full disk): the worker backs off and tries again, in a
-        /// session for a while.
+        /// A retry may succeed (network, full disk). The worker retries with backoff, for a limited
+        /// time if a session is open.
         temporary: bool,
-        /// It was the container that could not be started, however far that got: the task failed
-        /// and is not rejected.
+        /// The error was in starting the container, at whatever stage. The task becomes failed
+        /// instead of rejected.
         starting: bool,
     },
 }
 
-/// How a probe of a health check ended.
+/// The result of a health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probed {
-    /// Its process ended, or could not be started in the container.
+    /// The probe exited, or could not be started in the container.
     Exited {
-        /// Exit code; 0 is well.
+        /// Exit code; 0 means healthy.
         code: i32,
-        /// What it printed, cut to a few KiB.
+        /// The probe's output, truncated to a few KiB.
         output: String,
     },
-    /// It took too long and was killed with all that it has started.
+    /// The probe timed out and was killed along with its children.
     Late,
-    /// The machine could not run it: nothing is known.
+    /// The host could not run the probe, so the result is unknown.
     NotRun,
 }
 
-/// How a container ended.
+/// How a container exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
     /// Exit code, 128 + signal when a signal ended it.
     pub code: i32,
-    /// The kernel ended a process of it for want of memory.
+    /// The kernel's OOM killer killed one of its processes.
     pub oom: bool,
-    /// Its shim is gone, so the code is not known.
+    /// The shim died, so the exit code is unknown.
     pub shim_lost: bool,
-    /// Its shim stopped it, because the lease had run out.
+    /// The shim stopped the container because the lease expired.
     pub cut_off: bool,
-    /// When.
+    /// The time of the exit.
     pub at: Wall,
 }
 
-/// What the worker wants done.
+/// An output of the worker.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Do this to a task.
+    /// Perform an action on a task.
     Act {
-        /// Which.
         task: TaskId,
-        /// What.
         action: Action,
-        /// Write the task's record anew beside it, whether or not the action works. Where that
-        /// fails nobody is told: the task is then after an offline reboot as the record says.
+        /// A task record to write, whether or not the action succeeds. A failed write is not
+        /// reported; after an offline reboot the task then follows the old record.
         record: Option<Box<Record>>,
     },
-    /// The task is not to run any more while it is being prepared: what that waits for need not be
-    /// waited for. The action is answered as ever.
+    /// The task is being prepared but is no longer desired, so the preparation can stop waiting.
+    /// The action still gets its response.
     Unwanted {
-        /// Which.
         task: TaskId,
     },
-    /// Run a probe of the task's health check, beside whatever else is done to it; answered by
-    /// [`Input::Probed`]. At most one of a task is under way.
+    /// Run a health probe, concurrently with any action; the response is [`Input::Probed`]. A task
+    /// has at most one probe in progress.
     Probe {
-        /// Whose.
         task: TaskId,
-        /// What.
         probe: Probe,
     },
-    /// Give this table to the proxy; answered by [`Input::RoutesApplied`].
+    /// Send this route table to the proxy; the response is [`Input::RoutesApplied`].
     Routes {
-        /// Grows with each.
+        /// Increases with each table.
         generation: u64,
-        /// All that it is to carry.
+        /// The complete table.
         table: Arc<RouteTable>,
-        /// The first of what did not fit into it.
+        /// The first route that did not fit into the table.
         left_out: Option<BadRoute>,
     },
-    /// Tell the manager.
+    /// Send a report to the manager.
     Report(Report),
-    /// The tasks with `on_disconnect=stop` may run so long, without an end where there is none. Kept
-    /// where the shims by their containers stop them, should no daemon do it. Comes before a start
-    /// that it is for; nothing answers it.
+    /// Sets how long tasks with `on_disconnect=stop` may run. It is stored where the containers'
+    /// shims can enforce it without a daemon. Precedes any start that it covers, and has no
+    /// response.
     Lease {
-        /// When it runs out.
+        /// The expiry time, or `None` for no expiry.
         until: Option<Time>,
     },
     /// Replace the encrypted copies on disk with these. Comes before an action that uses them.
     Seal(Contents),
     /// Log why a task cannot start.
     Waiting {
-        /// The task.
         task: TaskId,
         /// The reason, which its status has too.
         reason: String,
     },
-    /// Keep this fence: it has a newer leader than anything that was kept. At most one for each
-    /// leader; answered by nothing.
+    /// Persist this fence, which is from a newer leader than any persisted before. Sent at most
+    /// once per leader, and has no response.
     KeepFence {
-        /// The highest that was accepted.
+        /// The highest accepted fence.
         fence: Fence,
     },
 }
@@ -233,42 +218,42 @@ pub enum Output {
 /// One step of host work.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Fetch the image, make network, bundle and container; not started.
+    /// Pull the image and create the network, bundle and container, without starting it.
     Prepare(Box<Prepare>),
     /// Start the container's process.
     Start {
-        /// Not later than this: the task's lease, as it is known now, runs out. Answered by
-        /// [`Outcome::Late`] when it has.
+        /// The expiry of the task's current lease. After that time the outcome is
+        /// [`Outcome::Late`].
         by: Option<Time>,
     },
-    /// Send the stop signal of spec or image.
+    /// Send the stop signal from the spec or image.
     Stop,
     /// Send SIGKILL to all of its processes.
     Kill,
-    /// Take away container, network and mounts; log and exit record stay.
+    /// Remove the container, network and mounts, but keep the log and exit record.
     Clean,
-    /// Take away everything.
+    /// Remove everything.
     Remove,
-    /// Nothing but the record that comes with it.
+    /// Only write the accompanying record.
     Remember,
 }
 
-/// One look at whether a container is well.
+/// One run of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     /// The program to run in the container and its arguments.
     pub argv: Vec<String>,
-    /// How long it may take from its start.
+    /// The timeout, measured from the probe's start.
     pub timeout: Span,
 }
 
-/// What is kept of a task beside its folder.
+/// The persisted record of a task, stored with its directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The task: what is wanted of it, and its end once it has ended. Of one that is never to be started
-    /// twice also that it was started.
+    /// The task with its desired state and, once terminated, its final status. For a run-once task,
+    /// also records that it was started.
     pub task: Task,
-    /// Networks it is on.
+    /// The networks that the task is attached to.
     pub networks: Vec<Network>,
     /// As in [`Prepare::own`].
     pub own: Option<u32>,
@@ -276,77 +261,73 @@ pub struct Record {
     pub fence: Fence,
 }
 
-/// What is needed to make a container.
+/// Everything needed to create a container.
 #[derive(Clone, Debug)]
 pub struct Prepare {
-    /// The task.
     pub task: Task,
-    /// Its container, templates replaced.
+    /// The container spec with templates expanded.
     pub container: ContainerSpec,
     /// Its secrets and configs.
     pub files: Vec<TaskFile>,
     /// The encoded credentials for pulling its image.
     pub credentials: Option<Content>,
-    /// Networks it is on.
+    /// The networks that the task is attached to.
     pub networks: Vec<Network>,
-    /// Its service's own name servers, where the node's resolver asks them for it.
+    /// The service's custom DNS servers, if the node's resolver forwards queries to them.
     pub servers: Vec<Ipv4Addr>,
-    /// Fence of the assignment, kept beside the task.
+    /// Fence of the assignment, persisted with the task.
     pub fence: Fence,
-    /// Made by this worker itself while it was cut off, and no manager has adopted it: it is this
-    /// successor, from 1, of `task.adopted_from`.
+    /// Set if the worker created the task while disconnected and no manager has adopted it: its
+    /// number, from 1, among the successors of `task.adopted_from`.
     pub own: Option<u32>,
 }
 
-/// A task folder found at start.
+/// A task directory recovered at startup.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// The task as it was recorded last.
+    /// The task as last recorded.
     pub task: Task,
-    /// Networks it is on.
+    /// The networks that the task is attached to.
     pub networks: Vec<Network>,
     /// As in [`Prepare::own`].
     pub own: Option<u32>,
-    /// How its container is.
     pub container: FoundContainer,
-    /// The machine was booted since the task was prepared: what ended, ended with the machine.
+    /// The host rebooted since the task was prepared, so an exit is attributed to the reboot.
     pub rebooted: bool,
     /// As in [`Outcome::Prepared`].
     pub check: Option<Check>,
 }
 
-/// How a container was found at start.
+/// The state of a container at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FoundContainer {
     /// No container, or only parts of one.
     None,
-    /// Made, not started.
+    /// Created but not started.
     Created,
-    /// Running.
     Running {
-        /// Process id.
         pid: u32,
     },
-    /// Ended; the record was read.
+    /// Exited, with this exit record.
     Exited(Exit),
 }
 
-/// What a worker is told once, before its first step.
+/// The worker's initial configuration and recovered state.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This node.
     pub node: NodeId,
-    /// What it says of itself: templates use it.
+    /// The node's description, used by templates.
     pub description: NodeDescription,
-    /// Seed of its jitter.
+    /// Seed for jitter.
     pub seed: [u8; 32],
-    /// What was found at start.
+    /// The tasks recovered at startup.
     pub found: Vec<Found>,
-    /// Highest fence it has accepted.
+    /// The highest fence accepted so far.
     pub fence: Fence,
-    /// As in [`Input::LeaderHeard`], until that says otherwise.
+    /// The initial value of `alone` in [`Input::LeaderHeard`].
     pub alone: bool,
-    /// What an earlier run knew of the cluster's services; none where no proxy can be left of one.
+    /// The mesh records of a previous run. `None` if no proxy can have survived from one.
     pub earlier: Option<Facts>,
     /// The content of an earlier run's last [`Output::Seal`].
     pub sealed: Contents,

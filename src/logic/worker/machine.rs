@@ -1,8 +1,10 @@
-//! One task on this node: what is wanted, what the host has of it, what was told of it.
+//! The state machine of one task on this node: its desired state, its state on the host and its
+//! reported status.
 //!
-//! It knows no other task. What it does next is [`next`](super::next::next), a pure function of it.
+//! It is independent of other tasks. The pure function [`next`](super::next::next) decides its next
+//! action.
 //!
-//! **Invariant:** the state that is told only grows.
+//! **Invariant:** the reported state never moves backwards.
 
 use std::sync::Arc;
 
@@ -12,43 +14,44 @@ use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service::{OnDisconnect, RestartCondition};
 use crate::model::task::{Address, Task, TaskState, TaskStatus};
 
-/// First wait before an action that failed is tried again; doubles up to [`RETRY_MAX`].
+/// Initial delay before retrying a failed action; doubles up to [`RETRY_MAX`].
 pub const RETRY_MIN: Span = Span::from_secs(1);
 
-/// Longest such wait.
+/// Maximum retry delay.
 pub const RETRY_MAX: Span = Span::from_secs(60);
 
-/// A task that could not be made or started for this long is given up while a manager is heard: that may
-/// have another node for it, and an update waits for it. At waits that double that is the sixth try.
+/// While connected, the worker gives up on a task that it could not create or start for this long.
+/// The manager may have another node for it, and an update may be waiting for it. With doubling
+/// delays, this is the sixth attempt.
 pub const GIVE_UP_AFTER: Span = Span::from_secs(30);
 
-/// Message of a task that was started again under its own id after the machine went down.
+/// Status message of a task that was restarted under the same id after a reboot.
 pub const MESSAGE_RESTARTED: &str = "restarted after reboot";
 
-/// Error of a task that was stopped because its lease ran out.
+/// Error of a task that was stopped because its lease expired.
 pub const ERR_CUT_OFF: &str = "stopped: no manager was heard (on-disconnect=stop)";
 
 /// Error of a task whose shim died.
 const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the container (exit code unknown)";
 
-/// What the host has of a task.
+/// What exists of a task on the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Host {
     /// Nothing at all.
     Empty,
-    /// Perhaps parts of a container, nothing that ran.
+    /// Possibly a partly created container that never ran.
     Parts,
     /// A container, not started.
     Made,
     /// A running container.
     Running,
-    /// A container that has ended.
+    /// An exited container.
     Ended,
-    /// Log and exit record.
+    /// Only the log and exit record.
     Cleaned,
 }
 
-/// An action under way.
+/// An action in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Doing {
     Prepare,
@@ -60,19 +63,19 @@ pub(super) enum Doing {
     Remember,
 }
 
-/// What the record of a task says, as far as it matters after a reboot.
+/// The parts of a task's persisted record that matter after a reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Kept {
-    /// It is to run and has not ended.
+    /// The task should run and has not terminated.
     runs: bool,
     own: Option<u32>,
-    /// It is not wanted: after a reboot nobody makes a successor of it.
+    /// The task is no longer desired, so it gets no successor after a reboot.
     done: bool,
-    /// It was started, and never is to be again.
+    /// The task was started and must never start again.
     begun: bool,
 }
 
-/// How far a task is to go.
+/// The simplified desired state of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wanted {
     Gone,
@@ -81,96 +84,99 @@ pub(super) enum Wanted {
     Running,
 }
 
-/// A running container that is to stop.
+/// Progress of stopping a running container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stopping {
-    /// When that was known.
+    /// When the stop was decided.
     pub(super) since: Time,
-    /// Table of routes without the task; none yet made.
+    /// Generation of the first route table without the task; `None` until it is built.
     pub(super) generation: Option<u64>,
     /// When the stop signal was sent.
     pub(super) signalled: Option<Time>,
-    /// When SIGKILL was last sent, and how often it was.
+    /// When SIGKILL was last sent, and how many times.
     pub(super) killed: Option<(Time, u32)>,
 }
 
-/// An action failed and is tried again.
+/// Backoff state of a failed action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Retry {
-    /// When it failed first.
+    /// Time of the first failure.
     since: Time,
     pub(super) at: Time,
     pub(super) wait: Span,
 }
 
-/// One task on this node.
+/// The state machine of one task on this node.
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
     pub(super) task: Arc<Task>,
-    /// A manager named it in this run, or none came in time. Before that nothing is done to it.
+    /// A manager assigned the task in this run, or the wait for one timed out. No action is taken
+    /// before that.
     pub(super) assigned: bool,
-    /// No manager names it any more.
+    /// The task is no longer assigned to this node.
     pub(super) gone: bool,
-    /// This worker made it itself and no manager has adopted it: its number in its chain.
+    /// The task's number in its chain, if this worker created it and no manager has adopted it.
     pub(super) own: Option<u32>,
-    /// Its lease ran out: it has to be dead by then, and stays so.
+    /// Set once the lease expires: the deadline by which the task must be dead. Never cleared.
     pub(super) cut_off: Option<Time>,
-    /// It ran under a lease when this daemon started, and no manager has said yet that it still is to:
-    /// its lease may have run out while no daemon counted.
+    /// The task was running under a lease when this daemon started, and no manager has confirmed it
+    /// yet. Its lease may have expired while no daemon was running.
     pub(super) uncovered: bool,
-    /// What its record says; none where there is none.
+    /// The content of the persisted record, if there is one.
     pub(super) kept: Option<Kept>,
-    /// What it said before the action that was begun last.
+    /// The value of `kept` before the most recent action started.
     pub(super) kept_before: Option<Kept>,
     /// The addresses that the task was prepared or found with. `task` loses them when the managers
     /// adopt a successor, but the record on disk has them until it is rewritten.
     pub(super) recorded_addresses: Vec<Address>,
-    /// When it was last seen to start, in this run.
+    /// When this daemon last saw the task start.
     pub(super) started_at: Option<Time>,
-    /// When it was seen to have ended, in this run.
+    /// When this daemon saw the task terminate.
     pub(super) ended_at: Option<Time>,
     pub(super) status: TaskStatus,
-    /// What the manager was told last.
+    /// The status last reported to the manager.
     pub(super) told: Option<TaskStatus>,
-    /// The manager was told that its addresses are free.
+    /// The task's addresses were reported as free.
     pub(super) told_cleaned: bool,
-    /// A manager was told that its addresses are free: it is the manager's to replace from then on.
+    /// Some manager was notified that the addresses are free. From then on, only the managers
+    /// replace the task.
     pub(super) freed: bool,
     pub(super) host: Host,
     pub(super) doing: Option<Doing>,
-    /// It was told that what it is prepared for is not wanted any more.
+    /// `Output::Unwanted` was already sent for the current preparation.
     pub(super) told_unwanted: bool,
     pub(super) exit: Option<Exit>,
     pub(super) stopping: Option<Stopping>,
     pub(super) retry: Option<Retry>,
     /// It cannot be prepared until a file system is mounted.
     pub(super) awaits_mount: bool,
-    /// The first table of routes that holds its ports, and when that was made.
+    /// Generation and creation time of the first route table that contains the task's ports.
     pub(super) ports_in: Option<(u64, Time)>,
-    /// Since when a link that one of its ports is to be on has no address; it waits for one.
+    /// Since when the task has been waiting for the interface of one of its ports to get an
+    /// address.
     pub(super) no_link: Option<Time>,
-    /// Number taken for each host-mode port that the user left open, by place in `task.ports`.
+    /// Dynamically assigned host-mode port numbers, by index in `task.ports`.
     pub(super) open_ports: Vec<(usize, u16)>,
-    /// Why a port was refused while it was being started.
+    /// Why a port was refused while the task was starting.
     pub(super) port_err: String,
-    /// Numbers that were refused for them.
+    /// How many dynamically assigned port numbers were refused.
     pub(super) open_ports_tried: u32,
-    /// What ended, ended with the machine: it starts again under its own id.
+    /// The host rebooted, so a stopped container restarts under the same task id.
     pub(super) rebooted: bool,
-    /// It had ended with the machine.
+    /// The container was found exited after a reboot.
     went_down: bool,
-    /// Its health check, once the container is made.
+    /// The health check, once the container is created.
     pub(super) check: Option<Check>,
-    /// What that has told, once the container runs.
+    /// The health state, once the container runs.
     pub(super) health: Option<Health>,
-    /// Process id as found.
+    /// The container's process id.
     pub(super) pid: u32,
-    /// When to look again.
+    /// When to reconcile the task next.
     pub(super) wake: Option<Time>,
 }
 
 impl Machine {
-    /// As a manager assigned it.
+    /// Creates the state for a task that a manager assigned.
     pub(super) fn assigned(task: &Arc<Task>) -> Self {
         let mut machine = Self {
             task: Arc::clone(task),
@@ -211,7 +217,7 @@ impl Machine {
         machine
     }
 
-    /// As it was found at start.
+    /// Creates the state for a task recovered at startup.
     pub(super) fn found(found: &Found, now: Time) -> Self {
         let mut machine = Self::assigned(&Arc::new(found.task.clone()));
         machine.assigned = false;
@@ -246,7 +252,7 @@ impl Machine {
             TaskState::Remove => Wanted::Gone,
             _ if self.gone => Wanted::Gone,
             _ if self.cut_off.is_some() => Wanted::Stopped,
-            // Once it has ended it has a successor like any other that failed.
+            // Once it exits, it gets a successor like any other failed task.
             _ if self.is_unhealthy() && !self.is_over() => Wanted::Stopped,
             TaskState::Running | TaskState::Complete => Wanted::Running,
             TaskState::Shutdown | TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => {
@@ -262,7 +268,7 @@ impl Machine {
         }
     }
 
-    /// It has ended, and nothing on the node holds its addresses.
+    /// The task has terminated and its addresses can be released.
     pub(super) fn is_cleaned(&self) -> bool {
         self.is_out() && self.is_over() && !self.task.addresses.is_empty()
     }
@@ -272,24 +278,24 @@ impl Machine {
         matches!(self.host, Host::Empty | Host::Cleaned) && self.doing.is_none()
     }
 
-    /// It must not run while no manager is heard.
+    /// Whether the task must stop when the node loses contact with the managers.
     pub(super) fn is_leased(&self) -> bool {
         self.task.spec.on_disconnect == OnDisconnect::Stop
     }
 
-    /// It is started once, whatever becomes of it.
+    /// Whether the task is never restarted.
     pub(super) fn runs_once(&self) -> bool {
         self.task.spec.restart.condition == RestartCondition::None
     }
 
-    /// A manager was told that its addresses are free. Whatever runs in its slot next is not made
-    /// here, nor after a reboot.
+    /// Notes that the addresses were reported as free. This worker will not create the slot's next
+    /// task, even after a reboot.
     pub(super) fn free(&mut self) {
         self.freed = true;
         self.retire();
     }
 
-    /// It is not to run any more, whoever made it.
+    /// Sets the desired state to shutdown, whether a manager or this worker created the task.
     pub(super) fn retire(&mut self) {
         self.assigned = true;
         if self.task.desired < TaskState::Shutdown {
@@ -298,17 +304,18 @@ impl Machine {
         }
     }
 
-    /// What its record is to say.
+    /// What the persisted record should contain.
     pub(super) fn keeps(&self) -> Kept {
         let runs = self.wanted() == Wanted::Running && !self.is_over();
-        // A manager wants it no more, or has its addresses: nobody takes it up after a reboot.
+        // Once a manager stops the task or reclaims its addresses, it must not resume after a
+        // reboot.
         let told = self.freed || self.task.desired >= TaskState::Shutdown;
         let done = told || self.kept.is_some_and(|kept| kept.done);
         let begun = runs && self.runs_once() && self.status.state >= TaskState::Starting;
         Kept { runs, own: self.own, done, begun }
     }
 
-    /// The task for its record, when that says something else; from then on it does not.
+    /// Returns the task to persist if the record is stale, and marks the record as current.
     pub(super) fn record(&mut self) -> Option<Task> {
         let keeps = self.keeps();
         if self.kept.is_none_or(|kept| kept == keeps) {
@@ -322,8 +329,8 @@ impl Machine {
         Some(Task { desired, status, ..self.task.as_ref().clone() })
     }
 
-    /// Its record is old, and nothing else will bring it up to date soon. That of a leased task waits
-    /// until it has ended: nothing may be under way that keeps SIGKILL from following.
+    /// Whether the record is stale and no other action will rewrite it soon. A leased task waits
+    /// until it exits, because no write in progress may delay SIGKILL.
     pub(super) fn is_to_remember(&self) -> bool {
         let old = self.kept.is_some_and(|kept| kept != self.keeps());
         let runs = self.host == Host::Running && self.stopping.is_none();
@@ -342,13 +349,13 @@ impl Machine {
         self.status.state.is_terminal()
     }
 
-    /// Connections may go to it.
+    /// Whether the load balancer may send connections to the task.
     pub(super) fn in_rotation(&self) -> bool {
         let runs = self.host == Host::Running && self.wanted() >= Wanted::Ready;
         runs && !self.is_over() && self.is_good()
     }
 
-    /// Goes to a state, unless it is already further; whether it did.
+    /// Moves to `state` unless the task is already past it. Returns whether it did.
     pub(super) fn set(&mut self, state: TaskState, at: Wall, message: &str, err: String) -> bool {
         if state < self.status.state || self.is_over() {
             return false;
@@ -363,14 +370,14 @@ impl Machine {
         true
     }
 
-    /// Says why it is tried again, once for each reason.
+    /// Sets the reason for a retry, unless it is unchanged.
     pub(super) fn set_err(&mut self, state: TaskState, at: Wall, message: &str, err: String) {
         if self.status.state < state || self.status.err != err {
             self.set(state, at, message, err);
         }
     }
 
-    /// Its container runs.
+    /// Handles the start of the container.
     pub(super) fn started(&mut self, now: Now, pid: u32) {
         self.host = Host::Running;
         self.pid = pid;
@@ -381,7 +388,7 @@ impl Machine {
         }
     }
 
-    /// Its container runs and is well.
+    /// Marks the task as running, once its container is started and healthy.
     pub(super) fn serves(&mut self, now: Now) {
         let again = self.status.state == TaskState::Running || self.went_down;
         let message = if again { MESSAGE_RESTARTED } else { "started" };
@@ -392,7 +399,7 @@ impl Machine {
         }
     }
 
-    /// Its container ended.
+    /// Handles the exit of the container.
     pub(super) fn exited(&mut self, exit: Exit) {
         let runs = self.host == Host::Running;
         let begins = matches!(self.doing, Some(Doing::Prepare | Doing::Start));
@@ -409,8 +416,8 @@ impl Machine {
         }
     }
 
-    /// What has ended before its start is not started. An action that is under way tells first how far
-    /// that came.
+    /// Terminates a task whose container exited before it was started. Waits for the outcome of any
+    /// action in progress.
     pub(super) fn end_unstarted(&mut self) {
         if self.host == Host::Made && self.doing.is_none() && self.exit.is_some() {
             (self.host, self.retry) = (Host::Ended, None);
@@ -418,7 +425,7 @@ impl Machine {
         }
     }
 
-    /// The state that the exit record stands for.
+    /// Sets the terminal state that corresponds to the exit record.
     pub(super) fn end_as_recorded(&mut self) {
         let Some(exit) = self.exit.clone() else { return };
         let asked = self.stopping.is_some() || self.wanted() <= Wanted::Stopped;
@@ -431,7 +438,7 @@ impl Machine {
         } else if exit.shim_lost {
             failed(ERR_SHIM_LOST.to_owned())
         } else if exit.code == 0 {
-            // It coped with the loss of one of its processes.
+            // Even after an OOM kill: the container survived the loss of that process.
             (TaskState::Complete, "finished", String::new())
         } else if exit.oom {
             failed(format!("task: non-zero exit ({}): OOM killed", exit.code))
@@ -443,13 +450,13 @@ impl Machine {
         }
     }
 
-    /// Why it was stopped, where nobody asked for that.
+    /// The error for a stop that no manager requested, otherwise empty.
     pub(super) fn stop_err(&self) -> String {
         let lease = self.cut_off.is_some() && self.task.desired <= TaskState::Complete;
         if lease { ERR_CUT_OFF.to_owned() } else { String::new() }
     }
 
-    /// The next try of what failed.
+    /// Schedules a retry with exponential backoff.
     pub(super) fn try_again(&mut self, now: Now) {
         let wait = self.retry.map_or(RETRY_MIN, |last| {
             Span(last.wait.0.saturating_mul(2)).clamp(RETRY_MIN, RETRY_MAX)
@@ -458,7 +465,8 @@ impl Machine {
         self.retry = Some(Retry { since, at: now.mono + wait, wait });
     }
 
-    /// It is still wanted, and was tried for so long that somebody else should decide.
+    /// Whether the task is still desired and has been retried for so long that the manager should
+    /// decide.
     pub(super) fn is_tried_enough(&self, now: Time) -> bool {
         let long = self.retry.is_some_and(|last| now >= last.since + GIVE_UP_AFTER);
         long && self.wanted() > Wanted::Stopped

@@ -1,35 +1,35 @@
-//! The worker machine: assignments, one task machine each, and the proxy's table.
+//! The worker state machine: handles assignments, drives one state machine per task and builds the
+//! proxy's route table.
 //!
-//! **After a restart of the daemon** running containers are adopted as they are, ended ones are
-//! told, half-made ones are gone on with. Nothing is done to a task before a manager named it in
-//! this run; where none does within [`START_HOLD`], tasks go on as their records say.
+//! **After a daemon restart** running containers are adopted as they are, exited ones are reported
+//! and partly created ones are completed. No action is taken on a task until a manager assigns it
+//! in this run. If none does within [`START_HOLD`], tasks resume from their records.
 //!
-//! **After a reboot** no container is left. A task that a manager still wants running is prepared
-//! and started again under its own id, with its slot, address and mounts and without asking a
-//! registry. States only grow, so it stays `Running` meanwhile, out of the rotation; when it runs
-//! it is told with its new process id and the message `restarted after reboot`. One whose policy never
-//! starts anything again (condition `none`) has failed instead, if it was started before.
+//! **After a reboot** no containers remain. A task that should still run is prepared and started
+//! again under the same id, with its slot, address and mounts, and without contacting a registry.
+//! States never move backwards, so it stays `Running` meanwhile, out of the rotation. It is then
+//! reported with its new pid and the message `restarted after reboot`. A task with restart
+//! condition `none` fails instead, if it was started before.
 //!
-//! **Cut off** from the managers everything goes on; after [`AUTONOMY_AFTER`] the worker also makes
-//! successors by itself (`chain`), and before that it stops what must not run twice (`session`).
-//! While a session is open it never restarts a task.
+//! **While disconnected** from the managers, tasks keep running. The worker first stops tasks that
+//! must not run twice (`session`), and after [`AUTONOMY_AFTER`] creates successors itself
+//! (`chain`). It never restarts a task while a session is open.
 //!
-//! **Health.** A container with a health check is in the rotation, and `Running`, only while it is
-//! well; one that is not is stopped and has failed (`health`).
+//! **Health.** A container with a health check is `Running` and in the rotation only while it is
+//! healthy. An unhealthy one is stopped and marked as failed (`health`).
 //!
-//! **What cannot be made** for a reason that may pass (a full disk, no network) is tried again and again.
-//! While a manager is heard that ends after [`GIVE_UP_AFTER`]: the task is rejected, and the managers
-//! decide what comes next.
+//! **Temporary failures** (a full disk, no network) are retried indefinitely while disconnected.
+//! While connected, the task is rejected after [`GIVE_UP_AFTER`] and the managers decide what
+//! follows.
 //!
-//! **Fencing.** Assignments below the highest fence that was accepted are refused, unless this node
-//! is the only manager. The fence is in each record, and kept by itself when a newer leader is
-//! heard; that write is not waited for.
+//! **Fencing.** Assignments below the highest accepted fence are rejected, unless this node is the
+//! only manager. The fence is stored in each task record, and also separately when the leader
+//! changes. The worker does not wait for that write.
 //!
-//! **Images** are fetched only when they are not there: the digest was resolved when the service
-//! was made.
+//! **Images** are pulled only when missing, because the digest was resolved at service creation.
 //!
-//! **Invariants:** one action of a task at a time; what is told of a task only grows; nothing is
-//! sent while nothing changes, and no report without a session.
+//! **Invariants:** a task has one action at a time; reported states never move backwards; nothing
+//! is sent while nothing changes; no report is sent without a session.
 
 mod act;
 mod adopt;
@@ -78,22 +78,23 @@ pub use self::next::{KILL_AGAIN, LEAVE_WAIT, LINK_WAIT, PORTS_WAIT, STOP_GRACE};
 pub use self::routes::{OPEN_PORTS, OPEN_PORTS_TRIES_MAX};
 pub use self::session::{AUTONOMY_AFTER, LEASE_GRACE_MAX, START_HOLD, shim_grace};
 
-/// After a start the proxy keeps the table it has until a manager spoke, but not longer.
+/// How long after startup the proxy keeps its existing table while waiting for the first
+/// assignments.
 pub const TABLE_HOLD: Span = Span::from_secs(1);
 
-/// The worker.
+/// The worker state machine.
 #[derive(Debug)]
 pub struct Worker {
     config: Config,
     tasks: BTreeMap<TaskId, Machine>,
     networks: BTreeMap<NetworkId, Arc<Network>>,
     session: Session,
-    /// By the task that the managers know.
+    /// Locally created successors, keyed by the base task that the managers know.
     chains: BTreeMap<TaskId, Chain>,
-    /// When a successor is to be made.
+    /// When the next successor is due.
     succeed_at: Option<Time>,
     fence: Fence,
-    /// Epoch and term of the highest fence that was kept.
+    /// Epoch and term of the highest persisted fence.
     kept_fence: (u64, u64),
     routes: Routes,
     files: Files,
@@ -103,7 +104,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// With what was found at start.
+    /// Creates a worker from the state recovered at startup.
     #[must_use]
     pub fn new(mut config: Config, now: Now) -> Self {
         let found = std::mem::take(&mut config.found);
@@ -129,7 +130,7 @@ impl Worker {
         }
     }
 
-    /// Takes an input in. Never blocks, never fails.
+    /// Processes one input. Never blocks or fails.
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
         match input {
             Input::Tick => {}
@@ -166,7 +167,7 @@ impl Worker {
         self.free_ended();
         self.files.reconcile(&self.tasks, out);
         self.route(now, out);
-        // A task that turns out to be impossible is cleaned up in a second pass.
+        // A task rejected in the first pass is cleaned up in a second one.
         if self.act(now, out) {
             self.files.reconcile(&self.tasks, out);
             self.route(now, out);
@@ -176,15 +177,15 @@ impl Worker {
         self.tell(out);
     }
 
-    /// Whether these assignments are of no older leader than one that was heard. The only manager
-    /// cannot be behind another; after a full disk its term may be behind what it said before.
+    /// Whether the assignments pass the fence check. A sole manager always passes: no other can
+    /// have superseded it, and after a full disk its term may be lower than one it sent before.
     #[must_use]
     pub fn accepts(&self, assignments: &Assignments) -> bool {
         assignments.fence >= self.fence || self.session.is_alone()
     }
 
-    /// Takes in what else was found of earlier runs, once it is known what it is: before the
-    /// assignments that name it.
+    /// Adds tasks of earlier runs that were recovered late. Call this before passing the
+    /// assignments that include them.
     pub fn find(&mut self, now: Now, found: &[Found]) {
         for found in found {
             let machine = || Machine::found(found, now.mono);
@@ -200,7 +201,7 @@ impl Worker {
         wake.chain(self.hold).chain(self.succeed_at).chain(session).min()
     }
 
-    /// What it knows of the cluster's services.
+    /// The current mesh records.
     #[must_use]
     pub const fn facts(&self) -> &Facts {
         self.routes.facts()
@@ -236,12 +237,12 @@ impl Worker {
         self.fence = assignments.fence;
         self.files.receive(&mut assignments);
         let leader = (self.fence.epoch, self.fence.term);
-        // Where no other manager is, there is none to be refused.
+        // A sole manager has no other leader to fence off.
         if leader > self.kept_fence && !self.session.is_alone() {
             self.kept_fence = leader;
             out.push(Output::KeepFence { fence: self.fence });
         }
-        // All that there are; of those that went what a task here still holds stays known.
+        // The list is complete. Keep removed networks only while a local task still uses them.
         let networks = assignments.networks.into_iter().map(|network| (network.id, network));
         let tasks = self.tasks.values();
         let held: BTreeSet<_> =
@@ -271,7 +272,7 @@ impl Worker {
         for id in assignments.removed {
             match self.tasks.get_mut(&id) {
                 Some(machine) => machine.gone = true,
-                // What is left of its chain is not wanted either; the addresses are told then.
+                // Reject its chain too. The addresses are reported once the chain is removed.
                 None => match self.chains.get_mut(&id) {
                     Some(chain) => chain.refused = true,
                     None => self.report.removed.push(id),
@@ -282,20 +283,21 @@ impl Worker {
         self.cover(now);
     }
 
-    /// Nothing is to run on this node any more, and nobody will say so in a session. What its tasks have left
-    /// stays: nobody has looked at it.
+    /// Stops all tasks after the node is removed from the cluster, since no session will request
+    /// it. Their leftovers are kept, because nobody has inspected them.
     fn removed(&mut self, now: Now) {
         self.session.begin();
         self.hold = None;
         self.files.clear();
         self.routes.hear(Update { complete: true, ..Update::default() });
-        // What does not run and was left alone so far is left alone: to stop it would be to remove it.
+        // Skip recovered tasks that are unassigned and not running: stopping them would remove
+        // them.
         let of_use = |it: &&mut Machine| it.assigned || it.host == Host::Running;
         self.tasks.values_mut().filter(of_use).for_each(Machine::retire);
         self.cover(now);
     }
 
-    /// Ports that the proxy could not have.
+    /// Handles ports that the proxy could not bind.
     fn refused_ports(&mut self, now: Now, generation: u64, refused: &[RefusedPort]) {
         for machine in self.tasks.values_mut() {
             let asked = machine.ports_in.is_some_and(|(first, _)| first <= generation);
@@ -316,7 +318,8 @@ impl Worker {
                 Some(port) if machine.host == Host::Running && !early => {
                     machine.status.err = routes::refusal(port);
                 }
-                // It can run before its start is told, or its health: told when it does.
+                // The container may already be running. Report the error when the task becomes
+                // `Running`.
                 Some(port) if starts => machine.port_err = routes::refusal(port),
                 Some(port)
                     if open(port.key.port) && machine.open_ports_tried < OPEN_PORTS_TRIES_MAX =>
@@ -333,7 +336,7 @@ impl Worker {
         }
     }
 
-    /// States that follow from what is wanted alone.
+    /// Applies the state changes that follow from the desired state alone.
     fn settle(&mut self, now: Now) {
         for machine in self.tasks.values_mut().filter(|machine| machine.assigned) {
             machine.end_unstarted();
@@ -365,7 +368,7 @@ impl Worker {
         }
     }
 
-    /// The table of ports, and who waits for which table.
+    /// Updates the route table and records which generation each task waits for.
     fn route(&mut self, now: Now, out: &mut Vec<Output>) {
         if self.hold.is_some_and(|until| now.mono < until) {
             return;
@@ -395,7 +398,8 @@ impl Worker {
         }
     }
 
-    /// What has ended and holds no address any more is the manager's to replace, once it is told.
+    /// Hands terminated tasks that no longer hold their addresses over to the manager for
+    /// replacement.
     fn free_ended(&mut self) {
         if !self.session.is_open() || self.session.is_alone() {
             return;
@@ -409,10 +413,10 @@ impl Worker {
         }
     }
 
-    /// Tells what changed, when there is somebody to tell it.
+    /// Reports changes to the manager, if a session is open.
     fn tell(&mut self, out: &mut Vec<Output>) {
         if !self.session.is_open() {
-            // Whoever opens the next session is told of everything.
+            // The next session reports everything anyway.
             self.report = Report::default();
             return;
         }
@@ -431,15 +435,15 @@ impl Worker {
                 machine.told = Some(machine.status.clone());
                 self.report.statuses.push((*id, machine.status.clone()));
             }
-            // Its record says so first: a crash behind this must not bring it back.
+            // Persist the record first, so that a crash after the report cannot revive the task.
             let persisted = !machine.is_to_remember() && !pinned.blocks_release(machine);
             if machine.is_cleaned() && !machine.told_cleaned && persisted {
                 machine.told_cleaned = true;
                 self.report.cleaned.push(*id);
             }
         }
-        // A session begins with a report, if with nothing in it: from then on what is not told of is
-        // as the manager has it.
+        // A session always starts with a report, even an empty one. After it, the manager can
+        // assume that unreported tasks are unchanged.
         if self.session.take_fresh() || self.report != Report::default() {
             out.push(Output::Report(std::mem::take(&mut self.report)));
         }
@@ -456,7 +460,7 @@ mod network_tests {
     use crate::model::task::{Address, Task};
 
     #[test]
-    fn a_network_that_is_no_more_is_known_while_a_task_here_is_on_it() {
+    fn removed_network_is_kept_while_a_local_task_uses_it() {
         let (node, description) = (NodeId::new(1), NodeDescription::default());
         let (found, fence) = (Vec::new(), Fence::default());
         let (alone, earlier, sealed) = (false, None, Contents::new());
@@ -482,7 +486,7 @@ mod network_tests {
         };
         let mut task = fixture::task(1, 2);
         let address = Address { network: NetworkId::new(3), address: [10, 0, 0, 3].into() };
-        // One that is not to run is made of nothing, and gone at once.
+        // A task that should not run has nothing on the host, so it is removed immediately.
         (task.desired, task.addresses) = (TaskState::Shutdown, vec![address]);
         assert_eq!(assign(&[3, 4], vec![task]), [3, 4]);
         assert_eq!(assign(&[5], Vec::new()), [3, 5], "the task is not gone yet");

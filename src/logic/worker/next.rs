@@ -1,4 +1,4 @@
-//! What is to be done next to one task. Pure.
+//! Decides the next action for one task. Pure.
 
 use super::machine::{Doing, Host, Machine, Stopping, Wanted};
 use crate::base::time::{Span, Time};
@@ -7,14 +7,15 @@ use crate::model::task::Task;
 /// Time between the stop signal and SIGKILL when the spec has none.
 pub const STOP_GRACE: Span = Span::from_secs(10);
 
-/// The proxy has this long to take a task out of the rotation before its stop signal.
+/// How long to wait for the proxy to remove a task from the rotation before sending the stop
+/// signal.
 pub const LEAVE_WAIT: Span = Span::from_secs(1);
 
-/// The proxy has this long to take a task's ports before the task starts without its word.
+/// How long to wait for the proxy to confirm a task's ports before starting the task anyway.
 pub const PORTS_WAIT: Span = Span::from_secs(5);
 
-/// A link has this long to get an address before a task with a port on it is rejected: after a boot
-/// it has none until somebody has given it one.
+/// How long to wait for an interface to get an address before rejecting a task with a port on it.
+/// After a boot, an interface has no address until it is configured.
 pub const LINK_WAIT: Span = Span::from_secs(60);
 
 /// SIGKILL is sent again after this long; the wait doubles.
@@ -23,20 +24,21 @@ pub const KILL_AGAIN: Span = Span::from_secs(10);
 /// The longest wait between two SIGKILLs, in doublings of [`KILL_AGAIN`].
 const KILL_DOUBLINGS_MAX: u32 = 6;
 
-/// What is to be done next.
+/// The next step for a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Nothing until something happens.
+    /// Wait for an input.
     Idle,
-    /// Nothing before this time.
+    /// Wait until this time.
     Wait(Time),
-    /// This.
+    /// Perform this action.
     Act(Doing),
-    /// Nothing of the task is left, and nothing of it is wanted.
+    /// The task is fully removed and no longer desired.
     Gone,
 }
 
-/// What is to be done next to a task; `applied` is the newest table that the proxy took.
+/// Decides a task's next step. `applied` is the newest route table generation that the proxy
+/// applied.
 pub(super) fn next(machine: &Machine, now: Time, applied: u64) -> Step {
     if !machine.assigned || machine.doing.is_some() {
         return Step::Idle;
@@ -45,7 +47,7 @@ pub(super) fn next(machine: &Machine, now: Time, applied: u64) -> Step {
     let remembers = wanted == Step::Idle && machine.is_to_remember();
     let step = if remembers { Step::Act(Doing::Remember) } else { wanted };
     match (step, machine.retry) {
-        // A record that could not be written holds up no signal.
+        // The backoff after a failed record write must not delay a signal.
         (Step::Act(Doing::Stop | Doing::Kill), _) => step,
         (Step::Act(Doing::Prepare), _) if machine.awaits_mount => Step::Idle,
         (Step::Act(_), Some(retry)) if now < retry.at => Step::Wait(retry.at),
@@ -64,9 +66,9 @@ fn wanted_step(machine: &Machine, now: Time, applied: u64) -> Step {
         | (Host::Cleaned, Wanted::Ready) => Step::Idle,
         (Host::Empty | Host::Parts, Wanted::Ready | Wanted::Running)
         | (Host::Cleaned, Wanted::Running) => Step::Act(Doing::Prepare),
-        // It may have run until its machine went down: its log and its volumes stay with its history.
+        // It may have run until the reboot, so keep its log and volumes as history.
         (Host::Parts | Host::Made, Wanted::Stopped) if machine.rebooted => Step::Act(Doing::Clean),
-        // What never ran has no log to keep.
+        // A task that never ran has no log to keep.
         (Host::Parts | Host::Made, Wanted::Stopped)
         | (Host::Parts | Host::Made | Host::Ended | Host::Cleaned, Wanted::Gone) => {
             Step::Act(Doing::Remove)
@@ -92,7 +94,7 @@ fn start(machine: &Machine, now: Time, applied: u64) -> Step {
     }
 }
 
-/// Out of the rotation, stop signal, grace, SIGKILL.
+/// The stop sequence: leave the rotation, stop signal, grace period, SIGKILL.
 fn stop(machine: &Machine, stopping: Stopping, now: Time, applied: u64) -> Step {
     let left = stopping.generation.is_some_and(|generation| applied >= generation);
     let latest = stopping.since + LEAVE_WAIT;
@@ -100,7 +102,7 @@ fn stop(machine: &Machine, stopping: Stopping, now: Time, applied: u64) -> Step 
         let by = at + grace(&machine.task);
         machine.cut_off.map_or(by, |dead_by| by.min(dead_by))
     };
-    // A lease that runs out leaves no time to wait for the proxy.
+    // An expiring lease leaves no time to wait for the proxy.
     let left = left || machine.cut_off.is_some();
     match (stopping.signalled, stopping.killed) {
         (None, _) if left || now >= latest => Step::Act(Doing::Stop),

@@ -1,8 +1,8 @@
-//! The table of the proxy, made anew from the tasks here and from what the leader tells of all others,
-//! and sent when it changed.
+//! Builds the proxy's route table from the local tasks and the leader's mesh records, and sends it
+//! when it changes.
 //!
-//! A port is asked for as soon as a task that publishes it is prepared, so that a port that cannot
-//! be had is known before the task starts. Tasks of one service share its ports.
+//! A port is bound as soon as a task that publishes it is prepared, so that a conflict is detected
+//! before the task starts. Tasks of one service share its ports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,30 +19,31 @@ use crate::model::route::{ListenKey, Listener, RouteTable};
 use crate::model::service::{Port, PublishMode};
 use crate::model::task::{Address, TaskState};
 
-/// First and last number that is taken for a host-mode port left open (the kernel's own range).
+/// The range for dynamically assigned host-mode ports (the kernel's ephemeral range).
 pub const OPEN_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
-/// A task is rejected after this many numbers were refused for its open ports.
+/// A task is rejected after this many dynamically assigned port numbers were refused.
 pub const OPEN_PORTS_TRIES_MAX: u32 = 8;
 
-/// The table and what the proxy said of it.
+/// The route table, its inputs and the generation that the proxy applied.
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     generation: u64,
     applied: u64,
     table: Arc<RouteTable>,
-    /// What it was made of.
+    /// The local tasks from which the table was built.
     locals: Vec<Local>,
     facts: Facts,
     links: Links,
-    /// One of these two has changed since.
+    /// `facts` or `links` changed since the table was built.
     told: bool,
     /// The proxy may hold a table of an earlier run.
     stale: bool,
 }
 
 impl Routes {
-    /// With the knowledge whether an earlier run may have left a table, and with what it knew.
+    /// `stale` is true if the proxy may still have a table of an earlier run; `facts` are that
+    /// run's mesh records.
     pub(super) fn new(stale: bool, facts: Facts) -> Self {
         Self { stale, facts, ..Self::default() }
     }
@@ -59,30 +60,31 @@ impl Routes {
         self.applied
     }
 
-    /// The proxy took a table.
+    /// Records that the proxy applied a table.
     pub(super) fn note_applied(&mut self, generation: u64) {
         self.applied = self.applied.max(generation.min(self.generation));
     }
 
-    /// The leader tells of the cluster's services.
+    /// Applies a mesh update from the leader.
     pub(super) fn hear(&mut self, update: Update) {
         self.facts.take(update);
         self.told = true;
     }
 
-    /// The addresses of this machine's links.
+    /// Sets the addresses of the host's interfaces.
     pub(super) fn set_links(&mut self, links: Links) {
         self.told |= links != self.links;
         self.links = links;
     }
 
-    /// What this node listens at for a task.
+    /// The addresses on which this node listens for a task.
     pub(super) fn keys(&self, machine: &Machine) -> Vec<ListenKey> {
         ports(machine).flat_map(|port| port.keys(&self.links).collect::<Vec<_>>()).collect()
     }
 
-    /// A port on a link without an address cannot even be asked for: the task waits for one. What runs
-    /// goes on, and one of the cluster's is reached through the nodes that have the link.
+    /// Makes a task wait while the interface of a host-mode port has no address, since the port
+    /// cannot be bound. Running tasks are unaffected, and ingress ports stay reachable through the
+    /// nodes that have the interface.
     pub(super) fn await_link(&self, machine: &mut Machine, now: Now) {
         let starts = machine.ports_in.is_none() && machine.host != Host::Running;
         let lacking = if starts { self.lacking(machine) } else { None };
@@ -95,7 +97,8 @@ impl Routes {
         let key = ListenKey { ip: None, ..key };
         let err =
             format!("cannot publish port {key}: this node has no address on interface {interface}");
-        // Where there is no such link another node may have it; what ran here before a boot had it.
+        // Reject at once if the interface is missing, as another node may have it. After a reboot
+        // it existed before, so wait.
         let may_come = machine.rebooted || self.links.contains_key(&interface);
         let since = *machine.no_link.get_or_insert(now.mono);
         if may_come && now.mono < since + LINK_WAIT {
@@ -105,13 +108,13 @@ impl Routes {
         }
     }
 
-    /// The first of its own ports that this node cannot listen at.
+    /// The task's first host-mode port that has no address to listen on.
     fn lacking(&self, machine: &Machine) -> Option<Published> {
         let mut own = ports(machine).filter(|port| port.mode == PublishMode::Host);
         own.find(|port| port.keys(&self.links).next().is_none())
     }
 
-    /// Makes the table anew where something else follows; sends it when it changed.
+    /// Rebuilds the table if its inputs changed, and sends it if it differs.
     pub(super) fn update(
         &mut self,
         own: NodeId,
@@ -144,8 +147,8 @@ impl Routes {
         }
     }
 
-    /// Takes a number for each open port that has none: the same one for the same task in every
-    /// run, so that a restarted daemon asks for what the proxy holds.
+    /// Assigns a number to each dynamic port that has none. The choice is deterministic per task,
+    /// so that a restarted daemon requests the port that the proxy already holds.
     pub(super) fn take_open_ports(&self, machine: &mut Machine) {
         for (at, port) in machine.task.ports.iter().enumerate() {
             if !is_open(port) || machine.open_ports.iter().any(|(place, _)| *place == at) {
@@ -174,7 +177,7 @@ impl Routes {
 }
 
 impl Machine {
-    /// The numbers that the task's own status tells.
+    /// Restores the dynamically assigned port numbers from the task's status.
     pub(super) fn keep_open_ports(&mut self) {
         for (at, port) in self.task.ports.iter().enumerate() {
             let same = |told: &&Port| {
@@ -189,7 +192,7 @@ impl Machine {
         }
     }
 
-    /// The number of a port on this node; 0 while none is taken.
+    /// The published number of a port on this node, or 0 if none is assigned yet.
     pub(super) fn published(&self, at: usize, port: &Port) -> u16 {
         let open = self.open_ports.iter().find(|(place, _)| *place == at);
         open.map_or(port.published, |(_, number)| *number)
@@ -208,7 +211,7 @@ fn is_open(port: &Port) -> bool {
     port.mode == PublishMode::Host && port.published == 0
 }
 
-/// A task holds its ports from the moment it is prepared until it is to stop.
+/// A task holds its ports from preparation until it should stop.
 pub(super) fn holds_ports(machine: &Machine) -> bool {
     machine.wanted() >= Wanted::Ready && !machine.is_over()
 }
@@ -221,7 +224,7 @@ fn ports(machine: &Machine) -> impl Iterator<Item = Published> {
     })
 }
 
-/// What this node knows of its own task.
+/// Describes a local task for the mesh table.
 fn local(machine: &Machine, known: TaskId, networks: &BTreeMap<NetworkId, Arc<Network>>) -> Local {
     let runs = machine.host == Host::Running;
     let joined = |address: &Address| {
@@ -243,7 +246,7 @@ fn local(machine: &Machine, known: TaskId, networks: &BTreeMap<NetworkId, Arc<Ne
     }
 }
 
-/// The text for a task whose port cannot be had.
+/// The error message for a task whose port could not be bound.
 pub(super) fn refusal(port: &RefusedPort) -> String {
     let ListenKey { port: published, protocol, .. } = port.key;
     let key = ListenKey::any(published, protocol);

@@ -1,11 +1,11 @@
-//! Whether a leader is heard, and what follows when none is: tasks go on as they were found, leases
-//! run out.
+//! Tracks the session with the leader and handles its absence: recovered tasks resume and leases
+//! expire.
 //!
-//! **Leases.** A task with on-disconnect=stop must be dead before the managers start another. They
-//! do that [`LEASE`] + [`LEASE_MARGIN`](crate::model::task::LEASE_MARGIN) after they last heard of
-//! the node. Here the lease counts from when something was *sent* to the leader that it has
-//! answered, which is never later than what the leader counts from. With `heard` that time and
-//! `grace` the task's, but at most [`LEASE_GRACE_MAX`]:
+//! **Leases.** A task with on-disconnect=stop must be dead before the managers start a replacement,
+//! which they do [`LEASE`] + [`LEASE_MARGIN`](crate::model::task::LEASE_MARGIN) after their last
+//! contact with the node. The worker counts from when it *sent* the last request that the leader
+//! responded to, which is never later than the leader's starting point. Below, `heard` is that time
+//! and `grace` is the task's grace period, capped at [`LEASE_GRACE_MAX`]:
 //!
 //! ```text
 //! heard + LEASE − grace   stop signal, without waiting for the proxy
@@ -13,22 +13,23 @@
 //! heard + LEASE + MARGIN  the managers may start another
 //! ```
 //!
-//! The margin is for the kill itself and for clocks that do not run equally fast. A daemon that
-//! starts has heard nobody: it counts from its start.
+//! The margin covers the kill itself and clock drift. A newly started daemon has had no contact, so
+//! it counts from its start.
 //!
-//! **Without a daemon**, or with one that stands still, the shims by the containers count on: they hold
-//! what this worker said last ([`Output::Lease`]), and it says nothing before it was heard itself.
+//! **If the daemon is dead or stalled**, the containers' shims enforce the last lease that the
+//! worker published ([`Output::Lease`]). The worker publishes none until it has reached a leader.
 //!
 //! ```text
 //! heard + LEASE                      stop signal by the shim
 //! heard + LEASE + LEASE_GRACE_SHIM   SIGKILL by the shim
 //! ```
 //!
-//! Shims of earlier releases do not. So what a daemon finds running, and the first manager to speak does
-//! not want to run, may have its replacement by now: it is dead after its grace, and after
-//! [`LEASE_GRACE_MAX`] at the latest.
+//! Shims of earlier releases do not enforce leases. A task that a daemon finds running, and that
+//! the first manager to respond does not want, may therefore already have a replacement. It is
+//! killed after its grace period, capped at [`LEASE_GRACE_MAX`].
 //!
-//! A start that hangs until the lease is over is not made ([`Action::Start`](super::io::Action)).
+//! A start that is delayed until the lease expires is skipped
+//! ([`Action::Start`](super::io::Action)).
 
 use super::Worker;
 use super::io::Output;
@@ -38,39 +39,39 @@ use crate::base::time::{Now, Span, Time};
 use crate::model::service::OnDisconnect;
 use crate::model::task::{LEASE, LEASE_GRACE_SHIM, Task};
 
-/// After a start without a manager, tasks go on as they were found after this long.
+/// How long after startup to wait for a manager before resuming recovered tasks.
 pub const START_HOLD: Span = Span::from_secs(2);
 
 /// After this long without a session the worker restarts tasks by itself.
 pub const AUTONOMY_AFTER: Span = Span::from_secs(5);
 
-/// The longest time that a task has between stop signal and SIGKILL when its lease runs out.
+/// Maximum time between the stop signal and SIGKILL when a lease expires.
 pub const LEASE_GRACE_MAX: Span = Span::from_secs(2);
 
 /// The session with the leader.
 #[derive(Debug)]
 pub(super) struct Session {
     open: bool,
-    /// It has begun, and nothing was told in it yet.
+    /// No report has been sent in this session yet.
     fresh: bool,
-    /// When it was lost, or the start.
+    /// When the session was lost, or the daemon's start time.
     lost: Time,
-    /// What was found at start is left alone until then.
+    /// Recovered tasks are left alone until this time.
     hold: Option<Time>,
-    /// What was sent then the leader has answered.
+    /// Send time of the last request that the leader responded to.
     heard: Time,
-    /// A leader has heard of this run of the daemon, so that its start counts.
+    /// This run of the daemon has reached a leader, so `heard` is valid for the shims' lease.
     known: bool,
     alone: bool,
-    /// What the shims hold since this run of the daemon has said something.
+    /// The lease last published to the shims by this run of the daemon.
     lease: Option<Lease>,
 }
 
-/// Until when leased tasks may run; `None` is for ever.
+/// The time until which leased tasks may run; `None` means no limit.
 type Lease = Option<Time>;
 
 impl Session {
-    /// None so far.
+    /// Creates the initial, disconnected state.
     pub(super) fn new(now: Time, alone: bool) -> Self {
         Self {
             open: false,
@@ -88,12 +89,12 @@ impl Session {
         self.open
     }
 
-    /// No other manager could give anybody this node's tasks.
+    /// Whether this node is the only manager, so that no other can reassign its tasks.
     pub(super) const fn is_alone(&self) -> bool {
         self.alone
     }
 
-    /// One begins.
+    /// Opens a session.
     pub(super) const fn begin(&mut self) {
         (self.open, self.fresh, self.known) = (true, true, true);
         self.hold = None;
@@ -104,7 +105,7 @@ impl Session {
         std::mem::replace(&mut self.fresh, false)
     }
 
-    /// It ended.
+    /// Closes the session.
     pub(super) const fn lose(&mut self, now: Time) {
         if self.open {
             self.open = false;
@@ -112,30 +113,30 @@ impl Session {
         }
     }
 
-    /// The leader was heard.
+    /// Records a response from the leader.
     pub(super) fn hear(&mut self, at: Time, alone: bool) {
         self.heard = self.heard.max(at);
         (self.known, self.alone) = (true, alone);
     }
 
-    /// From when on the worker restarts tasks by itself.
+    /// The time from which the worker restarts tasks itself; `None` during a session.
     pub(super) fn autonomous_from(&self) -> Option<Time> {
         (!self.open).then(|| self.lost + AUTONOMY_AFTER)
     }
 
-    /// What the shims are to hold, where that is news.
+    /// The lease to publish to the shims, if it changed.
     fn renew(&mut self) -> Option<Lease> {
         let lease = (!self.alone).then(|| self.heard + LEASE);
         let news = self.known && self.lease != Some(lease);
         news.then(|| *self.lease.insert(lease))
     }
 
-    /// When the lease of a task is over, as far as is known now; none where nothing ends it.
+    /// When the task's current lease expires, or `None` if it does not.
     pub(super) fn lease_over(&self, machine: &Machine) -> Option<Time> {
         (!self.alone && machine.is_leased()).then(|| self.heard + LEASE)
     }
 
-    /// When a task's lease leaves just the time to stop it.
+    /// When to start stopping a task so that it is dead when its lease expires.
     fn lease_end(&self, machine: &Machine) -> Option<Time> {
         let starts = machine.doing == Some(Doing::Start);
         let runs = machine.host == Host::Running || starts;
@@ -144,7 +145,7 @@ impl Session {
         Some(over - grace(&machine.task).min(LEASE_GRACE_MAX))
     }
 
-    /// When the worker has to look again even if nothing happens.
+    /// The next hold or lease deadline.
     pub(super) fn deadline<'a>(&self, tasks: impl Iterator<Item = &'a Machine>) -> Option<Time> {
         let (mut held, mut next) = (false, None);
         for machine in tasks {
@@ -155,14 +156,14 @@ impl Session {
     }
 }
 
-/// The time between stop signal and SIGKILL that the shim of a leased task gives it.
+/// The grace period that the shim of a leased task allows between the stop signal and SIGKILL.
 #[must_use]
 pub fn shim_grace(task: &Task) -> Option<Span> {
     (task.spec.on_disconnect == OnDisconnect::Stop).then(|| grace(task).min(LEASE_GRACE_SHIM))
 }
 
 impl Worker {
-    /// Tells the shims how long their containers may run, where there are any that ask for it.
+    /// Publishes the lease to the shims if any leased task exists.
     pub(super) fn renew(&mut self, out: &mut Vec<Output>) {
         if self.tasks.values().any(|machine| machine.is_leased() && !machine.is_out())
             && let Some(until) = self.session.renew()
@@ -171,12 +172,13 @@ impl Worker {
         }
     }
 
-    /// What a manager's word says of leases that nobody counted while no daemon ran.
+    /// Applies a manager's decision to leased tasks that kept running while no daemon tracked their
+    /// lease.
     pub(super) fn cover(&mut self, now: Now) {
         let alone = self.session.is_alone();
         for machine in self.tasks.values_mut().filter(|machine| machine.uncovered) {
             if machine.wanted() > Wanted::Stopped {
-                // What it let run by itself a manager has yet to decide on.
+                // A task that the worker started itself still needs a manager's decision.
                 machine.uncovered = !machine.assigned || machine.own.is_some();
                 continue;
             }
@@ -187,11 +189,12 @@ impl Worker {
         }
     }
 
-    /// What follows from the session alone.
+    /// Handles the expiry of the startup hold and of leases.
     pub(super) fn attend(&mut self, now: Now) {
         let released = self.session.hold.is_some_and(|hold| now.mono >= hold);
         for machine in self.tasks.values_mut() {
-            // One that went down is held until somebody says that it runs nowhere else.
+            // A leased task that is not running stays held until a manager confirms that it runs
+            // nowhere else.
             if released && (!machine.is_leased() || machine.host == Host::Running) {
                 machine.release(now);
             }

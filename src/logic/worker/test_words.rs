@@ -1,4 +1,4 @@
-//! The words of the worker's scripts: what a line says of a task, and how actions and ports are shown.
+//! Parsing and formatting helpers for the worker's test scripts.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -33,7 +33,7 @@ pub(super) fn shown(action: &Action) -> String {
     }
 }
 
-/// INTERVAL,TIMEOUT,RETRIES[,START PERIOD] of the check `look`.
+/// Parses `INTERVAL,TIMEOUT,RETRIES[,START PERIOD]` into a health check that runs `look`.
 fn look(text: &str) -> Health {
     let mut all = text.split(',').map(|number| number.parse::<u64>().unwrap());
     let mut next = || all.next().map(Span::from_secs);
@@ -52,7 +52,7 @@ pub(super) fn route(listener: &Listener) -> String {
     format!("{} to [{}]", listener.key.port, backends.join(" "))
 }
 
-/// NAME=ADDRESS, or NAME= for a link without one.
+/// Parses `NAME=ADDRESS`, or `NAME=` for an interface without an address.
 pub(super) fn link(text: &str) -> (String, Vec<IpAddr>) {
     let (name, address) = text.split_once('=').expect("name=address");
     (name.to_owned(), address.parse().into_iter().collect())

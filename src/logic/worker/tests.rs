@@ -1,11 +1,11 @@
-//! The worker as a conversation: each file under `tests/data/logic/worker` is a script and what it
-//! gives.
+//! Script-driven tests of the worker. Each file in `tests/data/logic/worker` holds commands and
+//! their expected output.
 //!
-//! A line that begins with `> ` is a command, the lines after it are what it printed;
-//! `UPDATE_EXPECT=1` writes them anew. Tasks have one letter and a slot each; `a+2` is the second
-//! successor of `a` that the worker makes itself. The lab keeps each task as a manager has it: what
-//! is reported of it goes into the next assignment. A session is open at first, and the leader was
-//! heard at 0. Commands:
+//! A line that starts with `> ` is a command, and the following lines are its output, which
+//! `UPDATE_EXPECT=1` regenerates. Each task has a one-letter name and its own slot; `a+2` is the
+//! second successor of `a` that the worker creates. The harness keeps the manager's copy of each
+//! task, so reported statuses appear in the next assignment. Initially a session is open and the
+//! last contact with the leader was at time 0. Commands:
 //!
 //! ```text
 //! assign T desired=ready port=80 hostport=8080 link=eth0 open=1 net=9 grace=3 env=K=V state=orphaned slot=2 volume=NAME
@@ -54,19 +54,19 @@ const NETWORK: NetworkId = NetworkId::new(1);
 struct Lab {
     worker: Worker,
     now: Time,
-    /// As a manager has them.
+    /// The manager's copy of each task.
     tasks: BTreeMap<TaskId, Task>,
     fence: Fence,
     records: BTreeMap<TaskId, Record>,
-    /// As they were told last, by base.
+    /// The last reported chains, by base task.
     chains: BTreeMap<TaskId, Adopted>,
-    /// No manager has them on this node any more.
+    /// Tasks that are no longer assigned to this node.
     left_out: BTreeSet<TaskId>,
     under_way: BTreeSet<TaskId>,
     generation: u64,
-    /// As it was sent last.
+    /// The last route table sent.
     table: Arc<RouteTable>,
-    /// What the shims hold, once they were told; that outlives the worker.
+    /// The lease published to the shims, if any. It survives worker restarts.
     lease: Option<Option<Time>>,
     text: String,
 }
@@ -244,7 +244,8 @@ impl Lab {
         self.step(Input::Assignments(assignments));
     }
 
-    /// As a manager does in one entry: history for what ended, the newest is the slot's task.
+    /// Adopts a chain as a manager does in one entry: terminated members become history and the
+    /// newest becomes the slot's task.
     fn adopt(&mut self, base: TaskId) {
         let chain = self.chains[&base].clone();
         let mut ids = vec![base, chain.task.id];
@@ -338,7 +339,7 @@ impl Lab {
         }
     }
 
-    /// The leader tells that a task serves: its port and its node.
+    /// Sends a mesh record of a serving task. `text` is its port and node.
     fn told(&mut self, id: TaskId, text: &str) {
         let (port, node) = text.split_once(' ').expect("port and node");
         let port = fixture::port(port.parse().unwrap(), PublishMode::Ingress);
@@ -372,7 +373,7 @@ impl Lab {
         self.assign(false, &[], vec![task]);
     }
 
-    /// Says how long the shims let leased tasks run.
+    /// Prints the remaining time of the shims' lease.
     fn shims(&mut self) {
         let held = match self.lease {
             None => "nothing".to_owned(),
@@ -487,7 +488,7 @@ scripts! {
 }
 
 #[test]
-fn an_open_port_is_tried_a_few_times_with_another_number_each() {
+fn refused_dynamic_port_is_retried_with_new_numbers_up_to_the_limit() {
     let mut lab = Lab::new();
     lab.run("assign a open=1");
     let mut numbers = BTreeSet::new();

@@ -1,4 +1,5 @@
-//! The machine of the walk: folders and containers, and what happens to them by itself.
+//! The simulated host for the worker's randomized tests: task directories, containers and
+//! spontaneous events.
 
 use super::io::{Action, Exit, Found, FoundContainer, Input, Outcome, Probed, Record};
 use super::tests::{config, fence};
@@ -14,25 +15,25 @@ pub(super) enum Container {
     Ended,
 }
 
-/// What a machine has of one task.
+/// The state of one task on the host.
 #[derive(Debug)]
 pub(super) struct Folder {
     pub(super) record: Record,
     pub(super) container: Container,
-    /// Its address is on the machine.
+    /// The task's address is configured on the host.
     pub(super) network: bool,
     pub(super) boot: u32,
     pub(super) code: i32,
     pub(super) doing: Option<Action>,
-    /// What the shim was sent last.
+    /// A stop signal or SIGKILL was sent.
     pub(super) signalled: bool,
-    /// Found to be unhealthy.
+    /// A health probe failed.
     pub(super) sick: bool,
     pub(super) killed: bool,
 }
 
 impl World {
-    /// An action ends; `Err(temporary)` when it did not work.
+    /// Completes an action. `Err(temporary)` makes it fail.
     pub(super) fn acted(&mut self, id: TaskId, result: Result<(), bool>) {
         let Some(folder) = self.folders.get_mut(&id) else {
             return self.step(Input::Acted { task: id, outcome: Outcome::Removed });
@@ -72,7 +73,7 @@ impl World {
             Outcome::Removed => {
                 self.folders.remove(&id);
             }
-            // It ran and has ended: that start worked.
+            // The container ran and exited, so the start succeeded.
             Outcome::Failed { .. } | Outcome::AwaitsMount { .. }
                 if matches!(action, Action::Start { .. })
                     && folder.container == Container::Ended =>
@@ -87,7 +88,7 @@ impl World {
     pub(super) fn exited(&mut self, id: TaskId, code: i32) {
         let at = self.now().wall;
         let Some(folder) = self.folders.get_mut(&id) else { return };
-        // One that waits for its start can be killed, too.
+        // A container that is created but not started can be killed too.
         if matches!(folder.container, Container::Made | Container::Running) {
             (folder.container, folder.code) = (Container::Ended, code);
             let exit = Exit { code, oom: false, shim_lost: false, cut_off: false, at };
@@ -113,8 +114,8 @@ impl World {
         self.step(Input::Probed { task: id, probed: Probed::Exited { code, output } });
     }
 
-    /// The daemon dies, and with `rebooted` the machine; with `cut` before a folder that was to be
-    /// made was there.
+    /// Simulates a daemon crash, and a host reboot if `rebooted`. With `cut`, the crash happens
+    /// before pending task directories are created.
     pub(super) fn restart(&mut self, rebooted: bool, cut: bool, silent: bool) {
         let at = self.now().wall;
         self.boot += u32::from(rebooted);

@@ -1,5 +1,5 @@
-//! The worker on a host that does anything at any time, with sessions that come and go: what must
-//! hold after each step, and that everything is gone when everything was taken away.
+//! Randomized tests of the worker, with arbitrary host events and session loss. Checks the
+//! invariants after each step, and that nothing remains once all tasks are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use crate::model::route::ListenKey;
 use crate::model::service::{Health, OnDisconnect, Protocol, PublishMode};
 use crate::model::task::{LEASE, Task, TaskState};
 
-/// What happens next; tasks by number, of a chain the newest.
+/// A random event. A task number refers to the newest member of its chain.
 #[derive(Clone, Debug)]
 enum Event {
     Assign { task: u8, desired: usize },
@@ -43,21 +43,22 @@ pub(super) struct World {
     pub(super) worker: Worker,
     pub(super) now: Time,
     pub(super) index: u64,
-    /// As the manager has them, and as this run of the daemon was told last.
+    /// The manager's copy of each task; `sent` has the desired states last sent to this run of the
+    /// daemon.
     pub(super) tasks: BTreeMap<TaskId, Task>,
     pub(super) sent: BTreeMap<TaskId, TaskState>,
     pub(super) chains: BTreeMap<TaskId, Adopted>,
-    /// Under way.
+    /// Probes in progress.
     pub(super) probes: BTreeSet<TaskId>,
     pub(super) folders: BTreeMap<TaskId, Folder>,
-    /// Successors that the worker has made.
+    /// Successors that the worker created.
     pub(super) own: BTreeSet<TaskId>,
-    /// Told to have ended by this run of the daemon, or to it.
+    /// Tasks reported as terminated by or to this run of the daemon.
     pub(super) over: BTreeSet<TaskId>,
     pub(super) open: bool,
     pub(super) lost: Time,
     pub(super) heard: Time,
-    /// What the shims hold.
+    /// The lease published to the shims.
     pub(super) lease: Time,
     pub(super) boot: u32,
     pub(super) generation: u64,
@@ -128,7 +129,7 @@ impl World {
                 }
                 Output::Report(report) => self.report(report),
                 Output::Probe { task, .. } => self.probe(task),
-                // Nothing that is prepared here waits for an image.
+                // No preparation in this test waits for an image.
                 Output::Unwanted { .. } => {}
                 Output::Seal(_) | Output::Waiting { .. } => unreachable!("no task here has files"),
                 Output::KeepFence { fence } => assert!(fence.term <= 1, "{fence:?}"),
@@ -216,7 +217,7 @@ impl World {
         }
     }
 
-    /// The worker has done what it can: SIGKILL is sent, or waits for the action under way.
+    /// After a lease expires, SIGKILL has been sent or waits only for the action in progress.
     fn invariant_a_lease_ends_it(&self) {
         for folder in self.folders.values().filter(|folder| leased(&folder.record.task)) {
             let runs = folder.container == Container::Running && folder.doing.is_none();
@@ -298,7 +299,7 @@ impl World {
         }
     }
 
-    /// The manager takes in a chain that it was told, or gives its base up.
+    /// The manager adopts a reported chain, or rejects it by shutting down its base.
     fn decide(&mut self, base: TaskId, adopt: bool) {
         if !self.open {
             return;
@@ -334,7 +335,7 @@ impl World {
         self.now = end;
     }
 
-    /// The newest of a task's chain that has a folder.
+    /// The newest member of a task's chain that has a directory.
     fn newest(&self, number: u8) -> TaskId {
         let base = id(number);
         let of = |folder: &&Folder| folder.record.task.slot == u64::from(number);
@@ -346,7 +347,7 @@ impl World {
     fn happen(&mut self, event: Event) {
         match event {
             Event::Assign { task: number, desired } => {
-                // An address is given again when nothing has it.
+                // An address is reused only when no other task holds it.
                 let slot = u64::from(number);
                 let mut others = self.tasks.values().filter(|task| task.id != id(number));
                 if others.any(|task| task.slot == slot) {
@@ -380,7 +381,7 @@ impl World {
         }
     }
 
-    /// Takes everything away on a host where everything works.
+    /// Removes all tasks, with every action succeeding, and checks that nothing remains.
     fn end(&mut self) {
         for task in self.tasks.values_mut() {
             task.desired = TaskState::Remove;
@@ -407,7 +408,8 @@ fn id(number: u8) -> TaskId {
     TaskId::new(u128::from(number))
 }
 
-/// Two of one service, one with a port of its own, one without; one on a lease.
+/// Tasks 1 and 2 share a port and have health checks, 3 has its own port and 4 has none. Task 2 is
+/// leased.
 fn new_task(number: u8) -> Task {
     let mut task = task(number);
     task.desired = TaskState::New;
@@ -456,7 +458,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn whatever_happens_the_rules_hold_and_everything_can_be_taken_away(
+    fn invariants_hold_under_random_events_and_cleanup_completes(
         events in proptest::collection::vec(event(), 0..120)
     ) {
         let mut world = World::new();

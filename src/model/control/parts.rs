@@ -1,6 +1,6 @@
-//! Tables and counters that are larger than a packet: cut into parts and gathered again.
+//! Splits tables and counters that exceed one packet into parts, and reassembles them.
 //!
-//! Pure. What is gathered takes effect as a whole or not at all.
+//! Pure. A reassembled change is applied atomically.
 
 use serde::Serialize;
 
@@ -9,13 +9,13 @@ use crate::model::route::{
     BACKENDS_MAX, BadRoute, LISTENERS_MAX, OVERLAY_MAX, RouteDelta, RouteTable,
 };
 
-/// A full packet is closed at this size, which leaves room for the rest of a message.
+/// Maximum payload per packet, leaving space for the rest of the message.
 const CHUNK_BYTES: usize = PACKET_BYTES_MAX - 256;
 
-/// The longest postcard of one listener: its key and mode, and 59 bytes for each backend.
+/// The largest encoded listener must fit: its key and mode, plus 59 bytes per backend.
 const _: () = assert!(64 + BACKENDS_MAX * 59 < CHUNK_BYTES);
 
-/// Cuts a delta into messages that fit into packets. There is always at least one.
+/// Splits a delta into messages that each fit into a packet. Returns at least one.
 #[must_use]
 pub fn changes(full: bool, base: u64, version: u64, delta: RouteDelta) -> Vec<Change> {
     let empty = || Change {
@@ -62,10 +62,10 @@ pub fn changes(full: bool, base: u64, version: u64, delta: RouteDelta) -> Vec<Ch
     all
 }
 
-/// Cuts counters into messages that fit into packets. There is always at least one.
+/// Splits counters into messages that each fit into a packet. Returns at least one.
 #[must_use]
 pub fn stats(totals: Totals, routes: &[RouteStats]) -> Vec<Stats> {
-    /// Longest postcard of one: six counters of 10 bytes, key and fault.
+    /// Maximum encoded size of one entry: six 10-byte counters, key and fault.
     const ROUTE_BYTES: usize = 96;
     let per_packet = CHUNK_BYTES / ROUTE_BYTES;
     let parts = u32::try_from(routes.len().div_ceil(per_packet).max(1)).unwrap_or(u32::MAX);
@@ -82,37 +82,38 @@ fn encoded_bytes<T: Serialize>(value: &T) -> usize {
     postcard::to_extend(value, Vec::new()).map_or(PACKET_BYTES_MAX, |bytes| bytes.len())
 }
 
-/// Gathers the parts of a [`Change`]; bounded by what a table can hold.
+/// Reassembles the parts of a [`Change`]. Bounded by the table's capacity.
 #[derive(Debug, Default)]
 pub struct Gather {
     first: Option<Change>,
     next: u32,
 }
 
-/// Why parts do not make a table.
+/// Why the parts cannot be reassembled.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadGather {
-    /// A part is missing, or belongs to something else.
+    /// A part is missing or belongs to another change.
     #[error("part {0} of the routes came out of order")]
     Order(u32),
-    /// It is a delta to another version.
+    /// The delta's base is not the current version.
     #[error("the routes are a delta to version {base}, version {have} is in force")]
     Base {
-        /// What it is a delta to.
+        /// The delta's base version.
         base: u64,
-        /// What is in force.
+        /// The current version.
         have: u64,
     },
-    /// A route that is not legal.
+    /// An invalid route.
     #[error("the routes hold one that is not legal")]
     Route(#[source] BadRoute),
 }
 
 impl Gather {
-    /// Takes a part. With the last one gives the table after the change, with its version.
+    /// Adds a part. After the last one, returns the resulting table and its version.
     ///
     /// # Errors
-    /// When the parts do not fit together, to `have` or into a table; what was gathered is dropped.
+    /// Fails if the parts are inconsistent, do not apply to version `have` or exceed the table's
+    /// limits. The buffered parts are then dropped.
     pub fn take(
         &mut self,
         part: Change,

@@ -1,4 +1,4 @@
-//! The frozen bytes, and hostile ones.
+//! Tests of the control protocol: golden bytes and malformed input.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -57,7 +57,7 @@ fn route_stats() -> RouteStats {
     }
 }
 
-/// One of each.
+/// One message of each kind.
 fn samples() -> Vec<Message> {
     let build = || "0.1.0-abc".to_owned();
     let fault = |port, fault| PortError { key: key(port), fault };
@@ -135,7 +135,7 @@ fn the_bytes_are_frozen() {
 }
 
 #[test]
-fn what_an_older_proxy_hands_over_is_read() {
+fn version_1_messages_are_decoded() {
     let old = GOLDEN_OLD.lines().filter(|line| !line.starts_with('#'));
     for (line, message) in old.zip(samples()) {
         let digits = line.as_bytes().chunks(2).map(|two| std::str::from_utf8(two).unwrap());
@@ -154,7 +154,7 @@ fn what_an_older_proxy_hands_over_is_read() {
 }
 
 #[test]
-fn every_cut_and_every_extra_byte_is_refused() {
+fn truncated_and_padded_packets_are_rejected() {
     for message in samples() {
         let packet = message.encode().unwrap();
         for end in 0..packet.len() {
@@ -175,7 +175,7 @@ fn every_cut_and_every_extra_byte_is_refused() {
 }
 
 #[test]
-fn limits_hold_on_the_wire() {
+fn decoding_enforces_limits() {
     let hello = Message::Hello(Hello { build: "x".repeat(BUILD_CHARS_MAX + 1) });
     assert_eq!(Message::decode(&hello.encode().unwrap()), Err(BadMessage::Body(1)));
     let mut bad = listener();
@@ -233,7 +233,7 @@ fn the_largest_listener_and_the_largest_counters_fit_into_a_packet() {
 }
 
 #[test]
-fn parts_out_of_order_are_refused_and_forgotten() {
+fn out_of_order_parts_are_rejected_and_dropped() {
     let mut largest = listener();
     let mut all = Vec::new();
     for port in 1..=3_000 {
@@ -295,14 +295,14 @@ fn any_table() -> impl Strategy<Value = RouteTable> {
 
 proptest! {
     #[test]
-    fn any_bytes_give_a_message_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_decode_or_fail_cleanly(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(message) = Message::decode(&bytes) {
             prop_assert_eq!(Message::decode(&message.encode().unwrap()), Ok(message));
         }
     }
 
     #[test]
-    fn any_body_in_a_right_head_gives_a_message_or_an_error(
+    fn arbitrary_body_with_valid_header_decodes_or_fails_cleanly(
         kind in 0u8..14,
         body in prop::collection::vec(any::<u8>(), 0..200),
     ) {
@@ -315,7 +315,7 @@ proptest! {
     }
 
     #[test]
-    fn tables_survive_the_wire_as_snapshot_and_as_delta(old in any_table(), new in any_table()) {
+    fn tables_round_trip_as_snapshot_and_as_delta(old in any_table(), new in any_table()) {
         let mut gather = Gather::default();
         let mut arrive = |parts: Vec<Change>, have: u64, table: &RouteTable| {
             let mut last = None;

@@ -1,5 +1,5 @@
-//! Version 1 of [`super::Change`], which knew neither other nodes nor networks. Frozen: only read,
-//! when a proxy of an older build hands its table over.
+//! Version 1 of [`super::Change`], which had no remote nodes or networks. Frozen, and only decoded
+//! when a proxy of an older build hands over its table.
 
 use serde::Deserialize;
 

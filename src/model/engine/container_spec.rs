@@ -3,7 +3,7 @@
 use super::{Driver, Empty, Labels, engine};
 
 engine! {
-    /// What runs.
+    /// The container that each task runs.
     ContainerSpec {
         omit {
             image: String,
@@ -34,7 +34,7 @@ engine! {
             capability_drop: Vec<String>,
             ulimits: Vec<Ulimit>,
             oom_score_adj: i64,
-            /// Devices of the host; not known to Docker's services.
+            /// skep's extension: host devices.
             devices: Vec<DeviceMapping>,
             /// This field and the following ones are skep's extensions, named as in `HostConfig`.
             privileged: bool,
@@ -46,7 +46,7 @@ engine! {
         }
     }
 
-    /// What sets a container apart from an ordinary one.
+    /// A container's security options.
     Privileges {
         omit {
             credential_spec: Option<Empty>,
@@ -69,7 +69,7 @@ engine! {
         omit { mode: String, profile: String }
     }
 
-    /// Something of the host inside the container.
+    /// A mount in the container.
     Mount {
         omit {
             r#type: String,
@@ -83,7 +83,7 @@ engine! {
         }
     }
 
-    /// Of a mount of type `bind`.
+    /// Options of a `bind` mount.
     BindOptions {
         omit {
             propagation: String,
@@ -94,7 +94,7 @@ engine! {
         }
     }
 
-    /// Of a mount of type `volume`.
+    /// Options of a `volume` mount.
     VolumeOptions {
         omit {
             no_copy: bool,
@@ -104,12 +104,12 @@ engine! {
         }
     }
 
-    /// Of a mount of type `tmpfs`.
+    /// Options of a `tmpfs` mount.
     TmpfsOptions {
         omit { size_bytes: i64, mode: u32, options: Vec<Vec<String>> }
     }
 
-    /// A check that runs inside the container.
+    /// A health check.
     HealthConfig {
         omit {
             test: Vec<String>,
@@ -145,7 +145,7 @@ engine! {
         }
     }
 
-    /// Where a secret or config appears.
+    /// The file in which a secret or config is mounted.
     FileTarget {
         omit { name: String, uid: String = "UID", gid: String = "GID", mode: u32 }
     }

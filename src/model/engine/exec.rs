@@ -1,16 +1,15 @@
-//! Processes that are run in containers, as the Engine API has them, and what a client looks at
-//! before it asks for one.
+//! Engine API types for `exec`, and the container inspection that clients request before it.
 
 use super::{Labels, engine};
 
 engine! {
-    /// What to run.
+    /// The request to create an exec instance.
     ExecCreate {
         omit {
             user: String,
             privileged: bool,
             tty: bool,
-            /// Lines, then characters in one.
+            /// Rows, then columns.
             console_size: Vec<u16>,
             attach_stdin: bool,
             attach_stderr: bool,
@@ -22,18 +21,18 @@ engine! {
         always { cmd: Vec<String> }
     }
 
-    /// The answer to it.
+    /// The response to [`ExecCreate`].
     ExecCreated {
         always { id: String }
     }
 
-    /// How it begins.
+    /// The request to start an exec instance.
     ExecStart {
         always { detach: bool, tty: bool }
         omit { console_size: Vec<u16> }
     }
 
-    /// One that was made.
+    /// The state of an exec instance.
     ExecInspect {
         always {
             id: String = "ID",
@@ -50,7 +49,7 @@ engine! {
         }
     }
 
-    /// What it runs.
+    /// The process of an exec instance.
     ExecProcess {
         always {
             tty: bool = "tty",
@@ -61,7 +60,7 @@ engine! {
         omit { user: String = "user" }
     }
 
-    /// The container of a task, as far as it is shown.
+    /// The supported subset of a container inspection.
     ContainerInspect {
         always {
             id: String,
@@ -75,12 +74,12 @@ engine! {
         }
     }
 
-    /// How far a container is.
+    /// A container's state.
     ContainerState {
         always { status: String, running: bool, pid: i64, exit_code: i64 }
     }
 
-    /// What a container was made with.
+    /// A container's configuration.
     ContainerConfig {
         always { user: String, tty: bool, open_stdin: bool, env: Vec<String>, image: String }
         omit { working_dir: String }

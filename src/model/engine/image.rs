@@ -5,7 +5,7 @@ use super::{Empty, Labels, engine};
 use std::collections::BTreeMap;
 
 engine! {
-    /// One line of `GET /images/json`.
+    /// An element of `GET /images/json`.
     ImageSummary {
         always {
             id: String,
@@ -43,7 +43,7 @@ engine! {
         omit { variant: String }
     }
 
-    /// What an image says about its containers.
+    /// An image's defaults for its containers.
     ImageConfig {
         always {
             env: Vec<String>,
@@ -61,7 +61,7 @@ engine! {
         }
     }
 
-    /// How layers are put together.
+    /// The storage driver.
     GraphDriver {
         always { name: String, data: Labels }
     }
@@ -72,7 +72,7 @@ engine! {
         omit { layers: Vec<String> }
     }
 
-    /// What the engine knows beyond the image.
+    /// Local metadata that is not part of the image.
     ImageMetadata {
         always { last_tag_time: String }
     }
@@ -82,7 +82,7 @@ engine! {
         omit { untagged: String, deleted: String }
     }
 
-    /// The answer to `POST /images/prune`.
+    /// The response to `POST /images/prune`.
     ImagesPruneReport {
         always { images_deleted: Vec<ImageDelete>, space_reclaimed: u64 }
     }
@@ -92,12 +92,12 @@ engine! {
         always { descriptor: Descriptor, platforms: Vec<OciPlatform> }
     }
 
-    /// A blob of a registry.
+    /// An OCI content descriptor.
     Descriptor {
         always { media_type: String = "mediaType", digest: String = "digest", size: i64 = "size" }
     }
 
-    /// A kind of machine in OCI's words.
+    /// An OCI platform.
     OciPlatform {
         always { architecture: String = "architecture", os: String = "os" }
         omit { variant: String = "variant", os_version: String = "os.version" }
@@ -112,7 +112,8 @@ engine! {
         }
     }
 
-    /// What `X-Registry-Auth` carries, base64url. docker-py writes what its store of credentials gives.
+    /// The content of `X-Registry-Auth`, base64url-encoded. docker-py sends whatever its credential
+    /// store returns.
     AuthConfig {
         omit {
             username: String = "username",

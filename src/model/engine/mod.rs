@@ -1,9 +1,8 @@
-//! The JSON of the Docker Engine API, field for field: what `api` serves and `cli` asks for.
+//! The JSON types of the Docker Engine API, which `api` serves and `cli` requests.
 //!
-//! Only shapes live here, no rules: text stays text, and what a value means is decided where it is
-//! parsed into the model. Every field may be missing or `null` and is then its default; fields that
-//! are not known are ignored, and keys match in any case. Durations are nanoseconds, times RFC 3339,
-//! as on Docker's wire.
+//! These types do no validation: values are interpreted where they are parsed into the model. A
+//! missing or `null` field gets its default, unknown fields are ignored and keys match
+//! case-insensitively. Durations are nanoseconds and times are RFC 3339, as in Docker.
 
 pub mod container_spec;
 mod decode;
@@ -25,7 +24,7 @@ use std::collections::BTreeMap;
 
 use serde::Serializer;
 
-/// `Labels` and every other map of texts, in the order Docker prints them.
+/// `Labels` and every other string map, in the order Docker prints them.
 pub type Labels = BTreeMap<String, String>;
 
 /// Declares structs of the API. The fields of `always` are written even when they are empty, those
@@ -103,9 +102,9 @@ macro_rules! engine {
 }
 pub(crate) use engine;
 
-/// A number without a fraction as Go writes it: `0`, not `0.0`.
+/// Serializes a whole number as Go does: `0`, not `0.0`.
 fn short<S: Serializer>(number: &f64, to: S) -> Result<S::Ok, S::Error> {
-    // Larger ones cannot be told from their neighbours.
+    // 2^53: above this, an `f64` cannot represent every integer.
     const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
     if number.fract() == 0.0 && number.abs() < WHOLE_MAX {
         #[allow(clippy::cast_possible_truncation, reason = "the lines above")]
@@ -125,23 +124,23 @@ engine! {
         omit { index: u64 }
     }
 
-    /// The body of every answer that is not a success.
+    /// The body of every error response.
     ErrorBody {
         always { message: String = "message" }
     }
 
-    /// The answer to a creation.
+    /// The response to a create request.
     Created {
         always { id: String = "ID" }
         omit { warnings: Vec<String> }
     }
 
-    /// A driver and its options: of logs, volumes, networks.
+    /// A log, volume or network driver and its options.
     Driver {
         omit { name: String, options: Labels }
     }
 
-    /// An object without fields, where its presence is the message.
+    /// An object without fields, where only its presence matters.
     Empty {}
 }
 
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_dockers() {
+    fn field_names_match_dockers() {
         let spec = service::ServiceSpec {
             name: "web".to_owned(),
             mode: service::ServiceMode {

@@ -32,7 +32,7 @@ engine! {
         always { name: String, ip: String = "IP" }
     }
 
-    /// A service on the network; only where `verbose` was asked for.
+    /// A service on the network. Only present with `verbose`.
     ServiceInfo {
         always {
             vip: String = "VIP",
@@ -42,7 +42,7 @@ engine! {
         }
     }
 
-    /// One of its tasks.
+    /// A task of a service on the network.
     TaskInfo {
         always {
             name: String,
@@ -71,17 +71,17 @@ engine! {
         }
     }
 
-    /// The answer to it.
+    /// The response to `POST /networks/create`.
     NetworkCreated {
         always { id: String, warning: String }
     }
 
-    /// The answer to `POST /networks/prune`.
+    /// The response to `POST /networks/prune`.
     NetworksPruneReport {
         always { networks_deleted: Vec<String> }
     }
 
-    /// How addresses are given.
+    /// IP address management settings.
     Ipam {
         always { driver: String, options: Labels, config: Vec<IpamConfig> }
     }
@@ -124,7 +124,7 @@ engine! {
         omit { driver_state: Option<Driver>, ipam_options: Option<IpamOptions> = "IPAMOptions" }
     }
 
-    /// What the user decides about a network.
+    /// The user-defined settings of a network.
     NetworkSpec {
         always { name: String, labels: Labels }
         omit {

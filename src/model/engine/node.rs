@@ -10,7 +10,7 @@ engine! {
         always { warnings: Vec<String> }
     }
 
-    /// A machine of the cluster.
+    /// A node of the cluster.
     Node {
         always {
             id: String = "ID",
@@ -27,14 +27,14 @@ engine! {
         }
     }
 
-    /// What the user decides about a node.
+    /// The user-defined settings of a node.
     NodeSpec {
         omit { name: String }
         always { labels: Labels }
         omit { role: String, availability: String }
     }
 
-    /// What a node says about itself.
+    /// The properties that a node reports about itself.
     NodeDescription {
         omit {
             hostname: String,
@@ -50,17 +50,17 @@ engine! {
         omit { engine_version: String, labels: Labels, plugins: Vec<PluginDescription> }
     }
 
-    /// One thing the engine can do.
+    /// An engine plugin.
     PluginDescription {
         omit { r#type: String, name: String }
     }
 
-    /// Whether a node is there.
+    /// A node's state and address.
     NodeStatus {
         omit { state: String, message: String, addr: String }
     }
 
-    /// A manager's part in consensus.
+    /// A manager's Raft status.
     ManagerStatus {
         omit { leader: bool, reachability: String, addr: String }
     }

@@ -4,7 +4,7 @@ use super::task::{NetworkAttachmentConfig, TaskSpec};
 use super::{Empty, Labels, Version, engine};
 
 engine! {
-    /// A service and what is known about it.
+    /// A service and its status.
     Service {
         always {
             id: String = "ID",
@@ -17,13 +17,13 @@ engine! {
         always { endpoint: Endpoint }
         omit {
             update_status: Option<UpdateStatus>,
-            /// Only where `?status=true` asked for it.
+            /// Only present with `?status=true`.
             service_status: Option<ServiceStatus>,
             job_status: Option<JobStatus>,
         }
     }
 
-    /// What the user asked for.
+    /// The user-defined settings of a service.
     ServiceSpec {
         always {
             name: String,
@@ -34,13 +34,13 @@ engine! {
         omit {
             update_config: Option<UpdateConfig>,
             rollback_config: Option<UpdateConfig>,
-            /// The deprecated place of `TaskTemplate.Networks`.
+            /// The deprecated location of `TaskTemplate.Networks`.
             networks: Vec<NetworkAttachmentConfig>,
             endpoint_spec: Option<EndpointSpec>,
         }
     }
 
-    /// How many tasks; one field is set.
+    /// The scheduling mode; one field is set.
     ServiceMode {
         omit {
             replicated: Option<ReplicatedService>,
@@ -50,12 +50,12 @@ engine! {
         }
     }
 
-    /// A fixed number of tasks; one where it is not said.
+    /// A fixed number of tasks, one by default.
     ReplicatedService {
         omit { replicas: Option<u64> }
     }
 
-    /// Tasks that run to their end.
+    /// Tasks that run to completion.
     ReplicatedJob {
         omit { max_concurrent: Option<u64>, total_completions: Option<u64> }
     }
@@ -84,18 +84,18 @@ engine! {
             target_port: u32,
             published_port: u32,
             publish_mode: String,
-            /// The host's address that listens; not known to Docker's services.
+            /// skep's extension: the host address to listen on.
             host_ip: String = "HostIP",
-            /// Only on the addresses of this link of the node; not known to Docker.
+            /// skep's extension: listen only on the addresses of this interface.
             interface: String,
-            /// `client`: the tasks see the client's own address; not known to Docker.
+            /// skep's extension: with `client`, tasks see the client's source address.
             source: String,
-            /// `v1` or `v2`: a PROXY header tells them the client; not known to Docker.
+            /// skep's extension: with `v1` or `v2`, tasks receive a PROXY protocol header.
             proxy_protocol: String,
         }
     }
 
-    /// The ports and addresses that the cluster gave.
+    /// The allocated ports and addresses.
     Endpoint {
         always { spec: EndpointSpec }
         omit { ports: Vec<PortConfig>, virtual_ips: Vec<VirtualIp> = "VirtualIPs" }
@@ -106,7 +106,7 @@ engine! {
         omit { network_id: String = "NetworkID", addr: String }
     }
 
-    /// How far an update has come.
+    /// The progress of an update.
     UpdateStatus {
         omit {
             state: String,
@@ -116,7 +116,7 @@ engine! {
         }
     }
 
-    /// Numbers of tasks.
+    /// Task counts.
     ServiceStatus {
         always { running_tasks: u64, desired_tasks: u64, completed_tasks: u64 }
     }
@@ -138,7 +138,7 @@ engine! {
         }
     }
 
-    /// The answer to an update.
+    /// The response to a service update.
     ServiceUpdateResponse {
         omit { warnings: Vec<String> }
     }

@@ -11,11 +11,11 @@ pub const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream"
 /// `Content-Type` of a terminal's bytes, and of frames before API 1.42.
 pub const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
 
-/// Detail keys that each line of a service's log carries.
+/// The detail key for the node id, on each line of a service's log.
 pub const DETAIL_NODE: &str = "com.docker.swarm.node.id";
-/// The service's id among the details.
+/// The detail key for the service id.
 pub const DETAIL_SERVICE: &str = "com.docker.swarm.service.id";
-/// The task's id among the details.
+/// The detail key for the task id.
 pub const DETAIL_TASK: &str = "com.docker.swarm.task.id";
 
 /// Where the payload of a log frame came from.
@@ -78,7 +78,7 @@ engine! {
         }
     }
 
-    /// How much of how much.
+    /// Current and total progress.
     ProgressDetail {
         omit { current: i64 = "current", total: i64 = "total" }
     }
@@ -94,7 +94,7 @@ engine! {
         omit { scope: String = "scope", time: i64 = "time", time_nano: i64 = "timeNano" }
     }
 
-    /// What an event happened to.
+    /// The object that an event concerns.
     Actor {
         always { id: String = "ID", attributes: Labels }
     }

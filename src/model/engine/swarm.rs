@@ -19,12 +19,12 @@ engine! {
         }
         omit {
             join_tokens: Option<JoinTokens>,
-            /// The cluster's feature level; not known to Docker.
+            /// skep's extension: the cluster's feature level.
             feature_level: u32,
         }
     }
 
-    /// The secrets that let a machine join.
+    /// The tokens with which nodes join.
     JoinTokens {
         always { worker: String, manager: String }
     }
@@ -38,7 +38,7 @@ engine! {
         }
     }
 
-    /// What the user decides about the cluster.
+    /// The user-defined settings of the cluster.
     SwarmSpec {
         always { labels: Labels }
         omit {
@@ -52,17 +52,17 @@ engine! {
         }
     }
 
-    /// How many old tasks are kept.
+    /// Task history and rebalancing settings.
     OrchestrationConfig {
         omit {
             task_history_retention_limit: Option<i64>,
-            /// Running tasks are moved where there is more room; not known to Docker, whose client leaves
-            /// it as it is.
+            /// skep's extension: move running tasks to nodes with more capacity. Docker's client
+            /// leaves it unchanged.
             rebalance: Option<bool>,
         }
     }
 
-    /// Docker's settings of its Raft.
+    /// Docker's Raft settings.
     RaftConfig {
         always { keep_old_snapshots: Option<u64> }
         omit {
@@ -78,7 +78,7 @@ engine! {
         omit { heartbeat_period: i64 }
     }
 
-    /// How long certificates live, and who signs them.
+    /// Certificate lifetime and signing settings.
     CaConfig {
         omit {
             node_cert_expiry: i64,
@@ -89,12 +89,12 @@ engine! {
         }
     }
 
-    /// Somebody else who signs certificates.
+    /// An external certificate authority.
     ExternalCa {
         omit { url: String = "URL" }
     }
 
-    /// What tasks get when they do not say.
+    /// Defaults for task settings.
     TaskDefaults {
         omit { log_driver: Option<Driver> }
     }
@@ -118,7 +118,7 @@ engine! {
         }
     }
 
-    /// The body of `POST /swarm/unlock`, and what `GET /swarm/unlockkey` answers.
+    /// The body of `POST /swarm/unlock` and the response to `GET /swarm/unlockkey`.
     UnlockKey {
         always { unlock_key: String }
     }

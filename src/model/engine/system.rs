@@ -1,4 +1,4 @@
-//! The machine and the program as the Engine API shows them.
+//! Engine API types for host and version information.
 
 use super::swarm::Swarm;
 use super::task::GenericResource;
@@ -23,12 +23,12 @@ engine! {
         omit { experimental: bool, build_time: String }
     }
 
-    /// What the whole calls itself.
+    /// The product name.
     PlatformName {
         always { name: String }
     }
 
-    /// One program the engine is made of.
+    /// A component of the engine.
     Component {
         always { name: String, version: String }
         omit { details: Labels }
@@ -97,7 +97,7 @@ engine! {
         }
     }
 
-    /// Drivers by what they do.
+    /// The available drivers by type.
     Plugins {
         always {
             volume: Vec<String>,
@@ -107,7 +107,7 @@ engine! {
         }
     }
 
-    /// How registries are spoken to.
+    /// Registry settings.
     RegistryConfig {
         always {
             insecure_registry_cidrs: Vec<String> = "InsecureRegistryCIDRs",
@@ -121,7 +121,7 @@ engine! {
         always { name: String, mirrors: Vec<String>, secure: bool, official: bool }
     }
 
-    /// The program that starts containers.
+    /// An OCI runtime.
     Runtime {
         always { path: String = "path" }
     }
@@ -131,7 +131,7 @@ engine! {
         always { id: String = "ID", expected: String }
     }
 
-    /// This node's part in a cluster.
+    /// This node's cluster membership.
     SwarmInfo {
         always {
             node_id: String = "NodeID",
@@ -144,7 +144,7 @@ engine! {
         omit { nodes: u64, managers: u64, cluster: Option<Swarm>, warnings: Vec<String> }
     }
 
-    /// The answer to `POST /auth`.
+    /// The response to `POST /auth`.
     AuthResponse {
         always { status: String, identity_token: String }
     }

@@ -37,7 +37,7 @@ engine! {
         }
     }
 
-    /// What a task last was.
+    /// A task's last reported status.
     TaskStatus {
         always { timestamp: String, state: String }
         omit { message: String, err: String, container_status: Option<ContainerStatus> }
@@ -54,12 +54,12 @@ engine! {
         omit { ports: Vec<PortConfig> }
     }
 
-    /// A task's place on a network.
+    /// A task's attachment to a network.
     NetworkAttachment {
         omit { network: Network, addresses: Vec<String> }
     }
 
-    /// What each task of a service is made from.
+    /// The template for a service's tasks.
     TaskSpec {
         omit {
             container_spec: Option<ContainerSpec>,
@@ -72,22 +72,23 @@ engine! {
         always { force_update: u64 }
         omit {
             runtime: String,
-            /// `keep` or `stop`: what a node that hears no manager does with it; not known to Docker.
+            /// skep's extension: `keep` or `stop` the task when its node loses contact with the
+            /// managers.
             on_disconnect: String,
         }
     }
 
-    /// A network that is asked for.
+    /// A requested network attachment.
     NetworkAttachmentConfig {
         omit { target: String, aliases: Vec<String>, driver_opts: Labels }
     }
 
-    /// What a task may use at most and must find at least.
+    /// A task's resource limits and reservations.
     ResourceRequirements {
         omit { limits: Option<Limit>, reservations: Option<Resources> }
     }
 
-    /// Upper bounds; zero is none.
+    /// Resource limits; zero means unlimited.
     Limit {
         omit { nano_cpus: i64 = "NanoCPUs", memory_bytes: i64, pids: i64 }
     }
@@ -101,7 +102,7 @@ engine! {
         }
     }
 
-    /// A resource the user named; one field is set.
+    /// A user-defined resource; one field is set.
     GenericResource {
         omit {
             named_resource_spec: Option<NamedGenericResource>,
@@ -109,12 +110,12 @@ engine! {
         }
     }
 
-    /// One of a kind, by name.
+    /// A single named resource.
     NamedGenericResource {
         omit { kind: String, value: String }
     }
 
-    /// So many of a kind.
+    /// A countable resource.
     DiscreteGenericResource {
         omit { kind: String, value: i64 }
     }
@@ -144,12 +145,12 @@ engine! {
         omit { spread: Option<SpreadOver> }
     }
 
-    /// Even over the values of a label.
+    /// Spreads tasks evenly over the values of a label.
     SpreadOver {
         omit { spread_descriptor: String }
     }
 
-    /// A kind of machine.
+    /// An architecture and operating system.
     Platform {
         omit { architecture: String, os: String = "OS" }
     }

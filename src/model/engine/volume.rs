@@ -16,7 +16,7 @@ engine! {
         omit { created_at: String, usage_data: Option<UsageData> }
     }
 
-    /// How much a volume holds and by how many containers it is used; −1 is not known.
+    /// A volume's size and the number of containers that use it; −1 means unknown.
     UsageData {
         always { size: i64, ref_count: i64 }
     }
@@ -48,7 +48,7 @@ engine! {
         omit { name: String, driver: String, driver_opts: Labels, labels: Labels }
     }
 
-    /// The answer to `POST /volumes/prune`.
+    /// The response to `POST /volumes/prune`.
     VolumesPruneReport {
         always { volumes_deleted: Vec<String>, space_reclaimed: u64 }
     }

@@ -1,4 +1,4 @@
-//! The frozen bytes, frames cut anywhere, and hostile ones.
+//! Tests of the tunnel protocol: golden bytes, arbitrary splits and malformed input.
 
 use proptest::prelude::*;
 
@@ -52,7 +52,7 @@ fn the_bytes_are_frozen() {
 }
 
 #[test]
-fn what_nobody_sends_is_refused() {
+fn malformed_frames_are_rejected() {
     let bad = |bytes: &[u8]| decode(&[bytes]).unwrap_err();
     assert_eq!(bad(&[0, 0, 0]), BadFrame::Kind(0));
     assert_eq!(bad(&[8, 0, 0]), BadFrame::Kind(8));
@@ -67,7 +67,7 @@ fn what_nobody_sends_is_refused() {
 
 proptest! {
     #[test]
-    fn frames_survive_every_cut(
+    fn frames_decode_across_arbitrary_splits(
         order in prop::collection::vec((0usize..13, 1usize..40), 0..20),
         cuts in prop::collection::vec(1usize..30, 1..200),
     ) {
@@ -96,7 +96,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_give_frames_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         drop(decode(&[&bytes]));
     }
 }

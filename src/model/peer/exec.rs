@@ -1,89 +1,87 @@
-//! A process that a user runs in a task's container (`skep exec`): what is asked for, and what both
-//! ends say while it runs. The same words go between threads of one node and between nodes.
+//! Messages for `skep exec`, which runs a process in a task's container. They are used both between
+//! threads of one node and between nodes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::TaskId;
 
-/// Bytes of one piece of a stream.
+/// Maximum size of one stream chunk.
 pub const EXEC_BYTES_MAX: usize = 32 << 10;
 
-/// Pieces of a stream that one end may have sent before the other has said that it took them. So a
-/// user who does not read stops the process, and not the connection.
+/// Maximum number of unacknowledged chunks. A user who stops reading thus blocks the process, not
+/// the connection.
 pub const EXEC_PIECES_MAX: usize = 8;
 
-/// Which process.
+/// A request to run a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskedExec {
-    /// In whose container.
+    /// The task in whose container it runs.
     pub task: TaskId,
     /// The program and its arguments.
     pub argv: Vec<String>,
-    /// `NAME=value` each, on top of what the container has.
+    /// `NAME=value` pairs, added to the container's environment.
     pub env: Vec<String>,
-    /// `user[:group]`; empty is the container's own.
+    /// `user[:group]`; empty means the container's user.
     pub user: String,
-    /// Where it starts; empty is the container's own.
+    /// The working directory; empty means the container's.
     pub workdir: String,
-    /// It has every capability that the node can give.
+    /// Grant every capability that the node has.
     pub privileged: bool,
-    /// It has a terminal.
+    /// Allocate a terminal.
     pub tty: bool,
-    /// How large that is at first; none leaves it to the kernel.
+    /// The initial terminal size; `None` leaves it to the kernel.
     pub window: Option<Window>,
-    /// It has a standard input.
+    /// Attach standard input.
     pub stdin: bool,
-    /// Nobody hears it: it goes on by itself from the start.
+    /// Run in the background with no client attached.
     pub detached: bool,
 }
 
 /// The size of a terminal in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
-    /// Lines.
     pub rows: u16,
-    /// Characters in a line.
     pub cols: u16,
 }
 
-/// What an end says.
+/// A message of a running exec session, from either side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExecWord {
-    /// The process runs.
+    /// The process started.
     Started,
-    /// A piece of standard input, or of standard output; at most [`EXEC_BYTES_MAX`].
+    /// A chunk of standard input or standard output; at most [`EXEC_BYTES_MAX`].
     Bytes(Vec<u8>),
-    /// A piece of standard error.
+    /// A chunk of standard error.
     Errors(Vec<u8>),
-    /// A piece was taken.
+    /// Acknowledges one chunk.
     Taken,
-    /// Standard input has ended.
+    /// Standard input was closed.
     End,
-    /// The terminal has another size.
+    /// The terminal was resized.
     Resize(Window),
-    /// The user leaves and the process goes on.
+    /// The user detaches, and the process keeps running.
     Detach,
-    /// The process has ended: with this status, or 128 + the signal. The last word.
+    /// The process exited with this status, or 128 + the signal. Final message.
     Exited(i32),
-    /// It could not be run. The last word.
+    /// The process could not be run. Final message.
     Failed(ExecFailure),
-    /// There is nothing to say, and this end is there.
+    /// A keepalive.
     Alive,
 }
 
 /// Why a process could not be run. `Display` is for the user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ExecFailure {
-    /// Docker's text for a container that has ended, or is not started yet.
+    /// The container has exited or has not started yet. The message matches Docker's.
     #[error("container {0} is not running")]
     NotRunning(TaskId),
-    /// What was asked for cannot be: no such user, no such folder.
+    /// The request is invalid, such as an unknown user or directory.
     #[error("{0}")]
     Invalid(String),
-    /// runc's words: mostly that there is no such program.
+    /// An error from runc, usually that the program does not exist.
     #[error("OCI runtime exec failed: {0}")]
     Runtime(String),
-    /// The node, or the way to it.
+    /// The node failed or is unreachable.
     #[error("{0}")]
     Node(String),
 }
@@ -103,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_are_a_shells() {
+    fn exit_codes_follow_shell_conventions() {
         let code = |text: &str| ExecFailure::Runtime(text.to_owned()).exit_code();
         assert_eq!(code("exec: \"nope\": executable file not found in $PATH"), 127);
         assert_eq!(code("exec /x: no such file or directory"), 127);

@@ -1,20 +1,20 @@
-//! Logs of a node's tasks, as a manager asks for them and is told them.
+//! Messages with which a manager reads the logs of a node's tasks.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::TaskId;
 
-/// Tasks whose logs are asked for at once; a node refuses to read more.
+/// Maximum number of tasks per request; a node rejects more.
 pub const LOG_TASKS_MAX: usize = 256;
 
-/// Which logs, and what of them.
+/// A request for logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskedLogs {
-    /// Whose; at most [`LOG_TASKS_MAX`].
+    /// At most [`LOG_TASKS_MAX`].
     pub tasks: Vec<TaskId>,
-    /// Go on with what is written from here on, until all of the containers have ended.
+    /// Keep streaming new lines until all the containers have exited.
     pub follow: bool,
-    /// Only so many of the last lines of each.
+    /// Only this many of the last lines of each task.
     pub tail: Option<u64>,
     /// Only lines at or after this: nanoseconds since 1970.
     pub since_ns: Option<i128>,
@@ -25,12 +25,11 @@ pub struct AskedLogs {
 /// One line of a log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskLine {
-    /// Whose.
     pub task: TaskId,
-    /// It came from standard error.
+    /// The line came from standard error.
     pub is_stderr: bool,
-    /// When: nanoseconds since 1970.
+    /// Nanoseconds since 1970.
     pub time_ns: i128,
-    /// What, with the line's end where it had one.
+    /// The text, including its line terminator if it had one.
     pub text: String,
 }

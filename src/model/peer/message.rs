@@ -1,4 +1,4 @@
-//! The frames themselves: one message of each kind, and how long it may be.
+//! The messages of the peer protocol, with their encoding and size limits.
 
 use std::collections::BTreeSet;
 
@@ -9,72 +9,74 @@ use super::{
 use crate::base::id::TaskId;
 use crate::model::wire::{self, Frame, Kind, WireError};
 
-/// Bytes of frames that are a few numbers or a refusal.
+/// Size limit of frames with a few numbers or a refusal.
 const SMALL_BYTES_MAX: usize = 4 << 10;
 
-/// Bytes of a frame with a node's description, or with certificates and addresses.
+/// Size limit of frames with a node's description, or with certificates and addresses.
 const JOIN_BYTES_MAX: usize = 128 << 10;
 
-/// Bytes of a frame that only members send: consensus (the largest proposal travels alone),
+/// Size limit of frames that only members send: Raft messages (the largest proposal is sent alone),
 /// assignments, reports and commands.
 pub const MEMBER_BYTES_MAX: usize = 2 << 20;
 
-/// The version of what keeps its shape for ever.
+/// The frame version of formats that never change.
 const FIRST: u16 = 1;
 
 /// One frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Begins every connection.
+    /// Starts every connection.
     Hello(Hello),
-    /// The call may begin.
+    /// Accepts the call.
     Welcome(Welcome),
-    /// The call is over.
+    /// Refuses and ends the call.
     Refused(Refusal),
-    /// Answered by `Joined`.
+    /// A join request; the response is `Joined`.
     Join(Join),
-    /// A member's papers.
+    /// A new member's credentials.
     Joined(Joined),
-    /// A certificate request (PKCS#10, DER), answered by `Renewed`.
+    /// A certificate request (PKCS#10, DER); the response is `Renewed`.
     Renew(Vec<u8>),
-    /// The next certificate.
+    /// The renewed certificate.
     Renewed(Renewed),
-    /// What consensus says, in its codec.
+    /// A Raft message, in Raft's codec.
     Raft(Vec<u8>),
-    /// The caller's first word in a session.
+    /// The caller's first message in a session.
     Present(Present),
-    /// What the next `Assign`, `Mesh` or `Report` begins with; one frame does not hold all of it.
+    /// A leading fragment of the next `Assign`, `Mesh` or `Report`, which is too large for one
+    /// frame.
     Part(Vec<u8>),
-    /// Assignments, in dispatch's codec.
+    /// Assignments, in the dispatcher's codec.
     Assign(Vec<u8>),
-    /// The cluster's services, in dispatch's codec.
+    /// Mesh records, in the dispatcher's codec.
     Mesh(Vec<u8>),
-    /// A worker's report, in dispatch's codec.
+    /// A worker's report, in the dispatcher's codec.
     Report(Vec<u8>),
-    /// The caller's daemon ends in order and is started again.
+    /// The caller's daemon is restarting gracefully.
     Ending,
-    /// The caller's machine goes down, and its tasks with it; or the node leaves the cluster. As the
-    /// first word of a session: the node has joined and never ran, and is to be forgotten.
+    /// The caller's host is shutting down along with its tasks, or the node is leaving the cluster.
+    /// As the first message of a session, it means that the node joined but never ran and should be
+    /// removed.
     GoingDown,
-    /// What else a node is told.
+    /// Any other session update.
     Told(Told),
-    /// Answered by a `Pong` of the same number, where it is answered.
+    /// The response, if any, is a `Pong` with the same number.
     Ping(u64),
-    /// Says that the ping has come.
+    /// The response to a `Ping`.
     Pong(u64),
-    /// A command for the leader, in the store's codec; answered by `Forwarded`.
+    /// A command for the leader, in the store's codec; the response is `Forwarded`.
     Forward(Vec<u8>),
-    /// The leader's answer.
+    /// The leader's response.
     Forwarded(Vec<u8>),
-    /// A manager asks for logs.
+    /// A manager's request for logs.
     AskLogs(AskedLogs),
-    /// Lines of them, in order of their time; none when all that is there has been told.
+    /// Log lines in time order. An empty list means that all existing lines were sent.
     Logs(Vec<TaskLine>),
-    /// All of them have ended.
+    /// All the logs have ended.
     LogsOver,
-    /// A manager asks for a process in a container.
+    /// A manager's request to run a process in a container.
     AskExec(AskedExec),
-    /// What is said while it runs.
+    /// A message of a running exec session.
     Exec(ExecWord),
     /// In a request, volumes of the caller. In the response, those that services refer to.
     VolumeNames(BTreeSet<String>),
@@ -84,7 +86,7 @@ pub enum Message {
     ImagesStale(bool),
 }
 
-/// The most bytes that a frame of this kind may have; 0 for what nodes do not say to each other.
+/// The size limit of this kind of frame; 0 for kinds that are not part of the peer protocol.
 #[must_use]
 pub const fn limit(kind: Kind) -> usize {
     match kind {
@@ -121,7 +123,7 @@ pub const fn limit(kind: Kind) -> usize {
 }
 
 impl Message {
-    /// Which kind of frame it is.
+    /// The message's frame kind.
     #[must_use]
     pub const fn kind(&self) -> Kind {
         match self {
@@ -159,7 +161,8 @@ impl Message {
     /// Appends the message's frame to `out`; leaves `out` as it was on an error.
     ///
     /// # Errors
-    /// When it is above the limit of its kind, or a peer at feature level `level` cannot decode it.
+    /// Fails if the frame exceeds its kind's limit, or a peer at feature level `level` cannot
+    /// decode it.
     pub fn encode_into(&self, level: u32, out: &mut Vec<u8>) -> Result<(), WireError> {
         let kind = self.kind();
         let max = limit(kind);
@@ -194,10 +197,10 @@ impl Message {
         }
     }
 
-    /// The message of a frame.
+    /// Decodes a frame.
     ///
     /// # Errors
-    /// When this release does not know its kind or version, or it has another shape.
+    /// Fails if the kind or version is unknown, or the payload is malformed.
     pub fn decode(frame: &Frame<'_>) -> Result<Self, WireError> {
         let kind = frame.kind;
         let raw = || frame.raw(kind, FIRST).map(<[u8]>::to_vec);

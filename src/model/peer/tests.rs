@@ -1,4 +1,4 @@
-//! Who may make which call, and the frozen bytes of every frame.
+//! Tests of call authorization, and golden bytes for every frame.
 
 use super::*;
 use crate::base::id::TaskId;
@@ -13,7 +13,7 @@ fn caller(role: Role) -> Caller {
     Caller { identity, standing, removed, demoted, certified }
 }
 
-/// What is said about a process in a container.
+/// Sample exec messages.
 fn execs() -> Vec<Message> {
     vec![
         Message::AskExec(AskedExec {
@@ -114,7 +114,7 @@ fn messages() -> Vec<Message> {
 }
 
 #[test]
-fn frames_are_frozen_and_come_back() {
+fn frames_are_frozen_and_round_trip() {
     let mut text = String::new();
     for message in messages().into_iter().chain(execs()) {
         let mut bytes = Vec::new();
@@ -173,7 +173,7 @@ fn the_restart_flag_reaches_only_peers_at_level_2() {
 }
 
 #[test]
-fn what_is_too_long_or_unknown_is_refused() {
+fn oversized_or_unknown_frames_are_rejected() {
     let mut out = vec![7];
     let long = Message::Raft(vec![0; MEMBER_BYTES_MAX + 1]).encode_into(1, &mut out);
     assert!(matches!(long, Err(WireError::TooLong { .. })));
@@ -189,7 +189,7 @@ fn what_is_too_long_or_unknown_is_refused() {
 }
 
 #[test]
-fn every_call_asks_for_its_proof() {
+fn every_call_checks_the_callers_authorization() {
     use Refusal::{CertificateNeeded, Expired, ManagerNeeded, Removed};
     let (worker, manager) = (caller(Role::Worker), caller(Role::Manager));
     let expired = Caller { standing: Standing::Expired, ..worker };
@@ -236,7 +236,7 @@ fn a_call_carries_only_its_own_kinds() {
 }
 
 #[test]
-fn the_newest_version_of_both_is_spoken() {
+fn newest_common_version_is_negotiated() {
     let hello = |oldest, newest| Hello { oldest, newest, call: 1 }.agree();
     let oldest = Welcome { version: PROTOCOL_OLDEST };
     assert_eq!(hello(1, PROTOCOL_OLDEST), Ok(oldest));
@@ -250,7 +250,7 @@ fn the_newest_version_of_both_is_spoken() {
 }
 
 #[test]
-fn secrets_and_keys_are_not_shown() {
+fn debug_output_omits_secrets_and_keys() {
     let shown: String = messages().iter().map(|it| format!("{it:?}\n")).collect();
     assert!(!shown.contains("secret: 300") && !shown.contains("4, 4") && !shown.contains("7, 7"));
 }

@@ -1,9 +1,8 @@
-//! What the proxy knows of the cluster's own networks: where a service, a task or a name is, and
-//! where the proxies of other nodes are.
+//! The proxy's routes for overlay networks: service and task addresses, DNS names and the proxies
+//! of other nodes.
 //!
-//! Addresses are unique in the cluster, so that an address alone says on which network it is. What
-//! is here says what may be reached and never that somebody may reach it: that follows from the
-//! networks that the asking task itself is on.
+//! Addresses are unique across the cluster, so an address identifies its network. These routes
+//! describe destinations and grant no access, which depends on the networks of the connecting task.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -12,20 +11,21 @@ use serde::{Deserialize, Serialize};
 use super::{BACKENDS_MAX, Backend, BadRoute};
 use crate::base::id::{NetworkId, NodeId, TaskId};
 
-/// Bytes of a name; DNS has no longer one (RFC 1035, section 3.1).
+/// Maximum length of a DNS name (RFC 1035, section 3.1).
 pub const NAME_BYTES_MAX: usize = 253;
 
-/// Stands for the tasks of a network that have no way to the outside: they hear of no other names.
+/// A reserved name that lists a network's tasks without external connectivity. They cannot resolve
+/// external names.
 pub const SHUT: &str = ".";
 
-/// In front of a network's own name, which stands for nothing alone: `.front`.
+/// Prefix for a network's own name, which by itself resolves to nothing: `.front`.
 pub const NETWORK: &str = ".";
 
-/// In front of a task's address: what stands for the name servers that this task asks instead of its
-/// node's, in their order: `..10.0.1.5`.
+/// Prefix for a task's address. The entry lists, in order, the DNS servers that the task uses
+/// instead of its node's: `..10.0.1.5`.
 pub const SERVERS: &str = "..";
 
-/// What makes an overlay route the same one.
+/// An overlay route's identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OverlayKey {
     /// A service's virtual address.
@@ -38,52 +38,46 @@ pub enum OverlayKey {
     Peer(NodeId),
 }
 
-/// One thing that can be reached.
+/// One overlay destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OverlayRoute {
     /// A service's virtual address: a connection to any port of it goes to the same port of one of
     /// its tasks.
     Service {
-        /// The address.
         address: Ipv4Addr,
-        /// The network it is on.
         network: NetworkId,
-        /// The tasks that take connections now, each with its address on this network and port 0.
-        /// Empty is legal: clients are reset.
+        /// The tasks that currently accept connections, each with its address on this network and
+        /// port 0. If there are none, clients are reset.
         backends: Vec<Backend>,
     },
     /// A task's address, here or on another node.
     Task {
-        /// The address.
         address: Ipv4Addr,
-        /// The network it is on.
         network: NetworkId,
-        /// Whose it is. A task on several networks has a route for each.
+        /// A task on several networks has a route for each.
         task: TaskId,
         /// The node it runs on; `None` is this one.
         node: Option<NodeId>,
     },
-    /// What a name stands for on a network.
+    /// A DNS name on a network.
     Name {
-        /// The network.
         network: NetworkId,
-        /// A service, `tasks.` and a service, an alias, or a container, in lower case; or [`SHUT`],
-        /// or that of the network behind [`NETWORK`], or a task's address behind [`SERVERS`].
+        /// In lower case: a service name, `tasks.<service>`, an alias or a container name. May also
+        /// be [`SHUT`], [`NETWORK`] plus the network's name, or [`SERVERS`] plus a task's address.
         name: String,
-        /// The answer: a service's virtual address, or those of its tasks.
+        /// A service's virtual address, or the addresses of its tasks.
         addresses: Vec<Ipv4Addr>,
     },
-    /// Where the proxy of another node listens for proxies.
+    /// The tunnel address of another node's proxy.
     Peer {
-        /// The node: what its certificate must say.
+        /// The node id that its certificate must contain.
         node: NodeId,
-        /// A hint where it is.
+        /// The last known address; only a hint.
         address: SocketAddr,
     },
 }
 
 impl OverlayRoute {
-    /// Its key.
     #[must_use]
     pub fn key(&self) -> OverlayKey {
         match self {
@@ -94,10 +88,10 @@ impl OverlayRoute {
         }
     }
 
-    /// Checks what a route must hold, whoever made it.
+    /// Validates the route.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if a limit is exceeded, or a name, backend or port is invalid.
     pub fn check(&self) -> Result<(), BadRoute> {
         match self {
             Self::Service { address, backends, .. } => {
