@@ -17,10 +17,11 @@ use crate::model::engine::swarm::{
 };
 use crate::model::engine::system::Info;
 
-/// Between two tries of `join --retry`.
+/// Delay between attempts of `join --retry`.
 const RETRY_WAIT: Duration = Duration::from_secs(2);
 
-/// The socket where none was named: with `--exec-root` of `init` and `join` that of the daemon to be started.
+/// The default daemon socket. With `--exec-root`, `init` and `join` use the socket in that
+/// directory.
 pub fn default_host(command: &Command) -> Result<String, CliError> {
     let exec_root = match command {
         Command::Init(init) | Command::Swarm(Swarm { command: SwarmCommand::Init(init) }) => {
@@ -68,7 +69,7 @@ pub fn default_host(command: &Command) -> Result<String, CliError> {
     }
 }
 
-/// Starts a daemon where none answers and makes the machine a swarm of its own.
+/// Starts a daemon if none is running and initializes a new swarm.
 pub fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
     let text = |address: &Option<String>| address.clone().unwrap_or_default();
@@ -146,7 +147,7 @@ fn check_availability(availability: Option<&str>) -> Result<(), CliError> {
     }
 }
 
-/// Starts a daemon where none answers; `check` is asked before.
+/// Starts a daemon if none is running. `check` must pass first.
 fn ensure_daemon(
     ctx: &mut Context,
     hooks: &Hooks,
@@ -170,7 +171,7 @@ fn ensure_daemon(
 /// The size limit of `--token-file`.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Makes this machine a node of a swarm.
+/// Joins this host to a swarm.
 pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
     let token = match (args.token, args.token_file) {
@@ -203,7 +204,7 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
     loop {
         match ctx.client.post("/swarm/join", &request) {
             Ok(_) => break,
-            // What a later try cannot change is told at once.
+            // Only transient errors are retried.
             Err(error @ CliError::Daemon { status: 503, .. })
                 if args.retry && !error.to_string().contains("already part of a swarm") =>
             {
@@ -226,7 +227,7 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
     Ok(())
 }
 
-/// Shows a join token, or makes a new one.
+/// Shows or rotates a join token.
 pub fn join_token(args: &JoinToken, ctx: &mut Context) -> Result<(), CliError> {
     let role = args.role.as_str();
     let rotate = match role {
@@ -260,7 +261,7 @@ fn token(ctx: &Context, role: &str) -> Result<String, CliError> {
     Ok(if role == "manager" { tokens.manager } else { tokens.worker })
 }
 
-/// What is to be typed on another machine; nothing where this one has no manager.
+/// The command that joins another host, or `None` if this node is not a manager.
 fn join_line(ctx: &Context, role: &str) -> Result<Option<String>, CliError> {
     let info: Info = ctx.client.get("/info")?;
     let node: Node = ctx.client.get(&format!("/nodes/{}", info.swarm.node_id))?;
@@ -268,10 +269,11 @@ fn join_line(ctx: &Context, role: &str) -> Result<Option<String>, CliError> {
     Ok(Some(format!("skep join --token {} {}", token(ctx, role)?, status.addr)))
 }
 
-/// Between two looks at whether every node has a certificate of the new root.
+/// Poll interval while waiting for a root rotation.
 const ROTATION_POLL: Duration = Duration::from_millis(200);
 
-/// Shows the root certificate, or makes a new one and waits until every node hangs on it.
+/// Shows the root certificate, or rotates it and waits until every node has a certificate from the
+/// new root.
 pub fn ca(args: &Ca, ctx: &mut Context) -> Result<(), CliError> {
     let mut swarm: SwarmJson = ctx.client.get("/swarm")?;
     if !args.rotate {
@@ -311,7 +313,7 @@ fn show_root(swarm: &SwarmJson, ctx: &mut Context) -> Result<(), CliError> {
     }
 }
 
-/// An address that the daemon cannot choose can be named.
+/// Adds a hint about `--advertise-addr` to errors about choosing an address.
 fn advised(why: String) -> String {
     let known =
         ["could not choose an IP address to advertise", "could not find the system's IP address"];
@@ -322,7 +324,6 @@ fn advised(why: String) -> String {
     }
 }
 
-/// Leaves the swarm.
 pub fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
     ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(args.force)))?;
     ctx.line("Node left the swarm.")

@@ -29,7 +29,7 @@ pub fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError> {
             "Server": server_json.transpose().map_err(CliError::BadJson)?,
         });
         let printed = filled(ctx, format, value, "Versions");
-        // Where no daemon answers, that is why a field of it is missing.
+        // A connection error takes precedence, since it is the cause of any missing server field.
         return server.and(printed);
     }
     ctx.print(&format!(
@@ -45,8 +45,8 @@ pub fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Has what runs on this machine replaced elsewhere and stopped, because the machine goes down. Where no
-/// daemon answers there is nothing to be done.
+/// Moves this node's tasks to other nodes and stops them before the host shuts down. With
+/// `--if-stopping`, a daemon that is not running is not an error.
 pub fn shutdown(args: &Shutdown, ctx: &Context, hooks: &Hooks) -> Result<(), CliError> {
     if args.if_stopping && !(hooks.is_stopping)() {
         return Ok(());
@@ -100,7 +100,7 @@ fn server_version(out: &mut String, server: &SystemVersion) -> fmt::Result {
     Ok(())
 }
 
-/// Prints what the daemon knows about itself and its machine.
+/// Prints information about the daemon and its host.
 pub fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
     let text = ctx.client.get_text("/info")?;
     if let Some(format) = args.format.as_deref() {
@@ -177,7 +177,7 @@ fn whole(out: &mut String, info: &Info) -> fmt::Result {
     writeln!(out, " Live Restore Enabled: {}\n", info.live_restore_enabled)
 }
 
-/// `name=seccomp,profile=default`.
+/// Prints a security option such as `name=seccomp,profile=default`.
 fn security(out: &mut String, option: &str) -> fmt::Result {
     for pair in option.split(',') {
         match pair.split_once('=') {

@@ -1,11 +1,12 @@
-//! Tables as Docker's tabwriter sets them (minimum width 10, padding 3), and the order of names.
+//! Table layout matching Docker's tabwriter (minimum width 10, padding 3), and natural sorting of
+//! names.
 
 use std::cmp::Ordering;
 
 const WIDTH_MIN: usize = 10;
 const PADDING: usize = 3;
 
-/// Sets lines of cells, parted by tabs, in columns. The last cell of a line is not padded.
+/// Aligns tab-separated cells in columns. The last cell of a line is not padded.
 #[must_use]
 pub fn align(lines: &[String]) -> String {
     let rows: Vec<Vec<&str>> = lines.iter().map(|line| line.split('\t').collect()).collect();
@@ -56,7 +57,7 @@ pub fn natural(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// The digits at the start without leading zeros, and what follows them.
+/// Splits off the leading digits and strips their leading zeros.
 fn number(text: &str) -> (&str, &str) {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     (text[..end].trim_start_matches('0'), &text[end..])
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_dockers() {
+    fn columns_match_docker() {
         let lines = ["ID\tNAME\tPORTS", "hdro64vhln4e\tcons\t"].map(str::to_owned);
         assert_eq!(align(&lines), "ID             NAME      PORTS\nhdro64vhln4e   cons      \n");
         let header = ["ID\tNAME\tMODE\tREPLICAS\tIMAGE\tPORTS".to_owned()];
@@ -75,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_ordered_by_their_numbers() {
+    fn names_sort_in_natural_order() {
         let mut names = ["web.10", "web.2", "web.02", "a", "web", "node-3", "node-12"];
         names.sort_by(|a, b| natural(a, b));
         assert_eq!(names, ["a", "node-3", "node-12", "web", "web.02", "web.2", "web.10"]);

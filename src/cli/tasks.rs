@@ -14,13 +14,12 @@ use crate::model::engine::task::{LocalTasks, Task};
 /// The route that lists the tasks of the daemon's own node.
 pub const LOCAL_PATH: &str = "/skep/tasks";
 
-/// Letters of an error that a table shows.
+/// Maximum length of an error in the table, in characters.
 const ERROR_CHARS_MAX: usize = 30;
 
 /// The limit for a task that has not ended: its error says what the task is waiting for.
 const WAITING_ERROR_CHARS_MAX: usize = 160;
 
-/// The table's layout.
 pub const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}\t{{.Ports}}",
     quiet: "{{.ID}}",
@@ -36,7 +35,7 @@ pub const LISTING: Listing<'_> = Listing {
     ],
 };
 
-/// Names of services and nodes by their ids; each is asked for once.
+/// Resolves service and node ids to names, with one request per id.
 #[derive(Debug)]
 pub struct Names<'a> {
     client: &'a Client,
@@ -46,20 +45,20 @@ pub struct Names<'a> {
 }
 
 impl<'a> Names<'a> {
-    /// Ids stay ids unless `resolve`.
+    /// If `resolve` is false, ids are returned unchanged.
     #[must_use]
     pub fn new(client: &'a Client, resolve: bool) -> Self {
         Self { client, resolve, services: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 
-    /// Takes the names from a list of local tasks, so that no manager is asked for them.
+    /// Caches the names from a list of local tasks, so that no manager needs to be queried.
     pub fn add_local(&mut self, local: &LocalTasks) {
         self.services.extend(local.services.clone());
         let nodes = local.tasks.iter().map(|task| (task.node_id.clone(), local.hostname.clone()));
         self.nodes.extend(nodes);
     }
 
-    /// A service's name; its id where the daemon does not know it any more.
+    /// Returns a service's name, or its id if the lookup fails.
     pub fn service(&mut self, id: &str) -> String {
         if !self.resolve || id.is_empty() {
             return id.to_owned();
@@ -70,7 +69,7 @@ impl<'a> Names<'a> {
         self.services.entry(id.to_owned()).or_insert_with(name).clone()
     }
 
-    /// A node's host name; its id where the daemon does not know it any more.
+    /// Returns a node's name or hostname, or its id if the lookup fails.
     pub fn node(&mut self, id: &str) -> String {
         if !self.resolve || id.is_empty() {
             return id.to_owned();
@@ -84,7 +83,6 @@ impl<'a> Names<'a> {
         self.nodes.entry(id.to_owned()).or_insert_with(name).clone()
     }
 
-    /// A task by its id.
     pub fn find_task(&self, id: &str) -> Option<Task> {
         match self.client.get::<Task>(&format!("/tasks/{}", encode(id))) {
             Ok(task) if !id.is_empty() => Some(task),
@@ -92,7 +90,7 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// `web.1`, or `web.NODEID` of a global service.
+    /// Returns a task's name: `web.1`, or `web.NODEID` for a global service.
     pub fn task(&mut self, task: &Task) -> String {
         let service = self.service(&task.service_id);
         if task.slot != 0 {

@@ -1,8 +1,8 @@
-//! The part of Go's templates that `--format` needs, over JSON values.
+//! Parser for the subset of Go templates that `--format` needs, evaluated over JSON values.
 //!
-//! Fields (`{{.Spec.Name}}`), pipes, the functions in `FUNCTIONS`, `if`/`else`/`end`, `range`/`end`,
-//! `with`/`end`, variables and comments; anything else is refused with its name. Not a general template
-//! engine: no definitions. How one is filled is in `template_run`, what its fields are in `template_types`.
+//! Supports fields (`{{.Spec.Name}}`), pipelines, the functions in `FUNCTIONS`, `if`, `else`,
+//! `range`, `with`, variables and comments. Anything else, such as `define`, is rejected by name.
+//! Evaluation is in `template_run`, field types are in `template_types`.
 
 use std::io::{self, IsTerminal};
 
@@ -11,25 +11,24 @@ use serde_json::Value;
 use super::template_run::Scope;
 use super::template_types::{HEADING, LINE, Typed};
 
-/// A template that was read.
+/// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template(Vec<Node>);
 
-/// Why a template cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    /// The text is not a template.
+    /// Invalid syntax.
     #[error("template parsing error: template: :1: {0}")]
     Parse(String),
-    /// A row does not have what the template asks for.
+    /// Evaluation failed on a table row.
     #[error("failed to execute template: template: :1: executing \"\" at <{0}>: {1}")]
     Execute(String, String),
-    /// An object does not have it.
+    /// Evaluation failed on an inspected object.
     #[error("template parsing error: template: :1: executing \"\" at <{0}>: {1}")]
     Inspect(String, String),
 }
 
-/// Blocks inside blocks that are read, and parentheses inside parentheses.
+/// Maximum nesting depth of blocks and of parentheses.
 const NESTING_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -49,7 +48,7 @@ pub(super) struct Pipe {
     pub(super) calls: Vec<Vec<Term>>,
 }
 
-/// The variables that a result goes to: `$x :=` makes one, `$x =` changes it.
+/// The variables that receive a pipeline's result: `$x :=` declares, `$x =` assigns.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Sets {
     pub(super) names: Vec<String>,
@@ -64,12 +63,11 @@ pub(super) enum Term {
     Variable(String, Vec<String>),
     Literal(Value),
     Function(String),
-    /// What is in parentheses, and the fields asked of it.
+    /// A parenthesized pipeline and the field path applied to its result.
     Nested(Pipe, Vec<String>),
 }
 
 impl Template {
-    /// Reads a template.
     pub fn parse(text: &str) -> Result<Self, TemplateError> {
         let mut parts = pieces(text)?.into_iter();
         let (nodes, end) = block(&mut parts, 0)?;
@@ -79,8 +77,8 @@ impl Template {
         }
     }
 
-    /// Fills the template with a value of a type that `template_types` knows. Of any other, a field that is not
-    /// there is Go's `<no value>`.
+    /// Evaluates the template. `kind` names the value's type in `template_types`. For an unknown
+    /// type, a missing field prints Go's `<no value>`.
     pub fn fill(&self, value: Value, kind: &'static str) -> Result<String, TemplateError> {
         self.fill_for(io::stdout().is_terminal(), value, kind)
     }
@@ -109,7 +107,7 @@ enum Piece {
     Action(String),
 }
 
-/// Cuts text and actions apart; `{{-` and `-}}` trim.
+/// Splits the source into text and actions. `{{-` and `-}}` trim adjacent whitespace.
 fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
     let mut out = Vec::new();
     let mut rest = text;
@@ -140,7 +138,7 @@ fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
     Ok(out)
 }
 
-/// Reads up to `end`, `else` or the end of the text; says which.
+/// Parses up to `end`, `else` or the end of input, and also returns the terminating action.
 fn block(
     parts: &mut impl Iterator<Item = Piece>,
     depth: usize,
@@ -202,7 +200,7 @@ fn branches(
     }
 }
 
-/// Reads `a b | c`, and in front of it the variables that are set; of these a range may have two.
+/// Parses a pipeline with optional variable declarations. Only `range` may declare two.
 fn statement(word: &str, text: &str) -> Result<Pipe, TemplateError> {
     let (sets, text) = sets(text);
     if sets.names.len() > if word == "range" { 2 } else { 1 } {
@@ -211,7 +209,7 @@ fn statement(word: &str, text: &str) -> Result<Pipe, TemplateError> {
     Ok(Pipe { sets, ..pipe(text, 0)? })
 }
 
-/// Cuts `$a, $b :=` or `$a =` off a text.
+/// Splits off a leading `$a, $b :=` or `$a =`.
 fn sets(text: &str) -> (Sets, &str) {
     let is_variable = |name: &String| {
         let letters = name.strip_prefix('$');
@@ -228,7 +226,7 @@ fn sets(text: &str) -> (Sets, &str) {
     (Sets::default(), text)
 }
 
-/// Reads `a b | c`.
+/// Parses a pipeline such as `a b | c`.
 fn pipe(text: &str, depth: usize) -> Result<Pipe, TemplateError> {
     if depth > NESTING_MAX {
         return Err(TemplateError::Parse("parentheses are nested too deeply".to_owned()));
@@ -315,7 +313,7 @@ fn path(fields: &str) -> Vec<String> {
     fields.split('.').filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-/// Docker's, and those that Go has itself but for `call`, `html`, `js` and `urlquery`.
+/// Docker's functions, and Go's built-ins except `call`, `html`, `js` and `urlquery`.
 const FUNCTIONS: [&str; 23] = [
     "json", "join", "split", "lower", "upper", "title", "pad", "truncate", "len", "index", "slice",
     "println", "print", "printf", "eq", "ne", "lt", "le", "gt", "ge", "not", "and", "or",
@@ -346,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write_works() {
+    fn common_templates_evaluate_as_in_go() {
         for (text, expected) in [
             ("{{.Name}}: {{ .N }}", "web: 3"),
             ("{{.Spec.Labels}} {{.List}}", "map[x:1] [a b]"),
@@ -379,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_known_to_the_end_of_their_block() {
+    fn variables_are_scoped_to_their_block() {
         for (text, expected) in [
             ("{{range $at, $it := .List}}{{$at}}={{$it}} {{end}}", "0=a 1=b "),
             ("{{range $key,$it := .Spec.Labels}}{{$key}}={{$it}}{{end}}", "x=1"),
@@ -405,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn parentheses_are_nested_as_deeply_as_blocks() {
+    fn parenthesis_nesting_is_limited() {
         let nested = |depth| format!("{{{{{}.Name{}}}}}", "(".repeat(depth), ")".repeat(depth));
         assert_eq!(filled(&nested(NESTING_MAX)), "web");
         let told = "template parsing error: template: :1: parentheses are nested too deeply";

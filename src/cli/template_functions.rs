@@ -6,15 +6,14 @@ use serde_json::Value;
 
 use super::template_types::{Typed, left_out};
 
-/// The widest that `printf` and `pad` fill a text up, and the most digits behind a point.
+/// Upper limit for the width in `printf` and `pad`, and for the precision in `printf`.
 const COLUMNS_MAX: usize = 1_000;
 
-/// Whether a function leaves its text as it is in the heading of a table, which names the column.
+/// Whether the function leaves a table's column heading unchanged.
 pub(super) fn keeps_headings(name: &str) -> bool {
     ["json", "join", "split", "lower", "upper", "title", "truncate", "slice"].contains(&name)
 }
 
-/// Calls a function by its name.
 pub(super) fn call(name: &str, values: &[Typed]) -> Result<Typed, String> {
     let text = |text: String| Ok(Typed::from(Value::from(text)));
     let truth = |truth: bool| Ok(Typed::from(Value::from(truth)));
@@ -63,7 +62,7 @@ pub(super) fn call(name: &str, values: &[Typed]) -> Result<Typed, String> {
     }
 }
 
-/// Which of two numbers or texts is less.
+/// Compares two numbers or two strings.
 fn order(a: &Typed, b: &Typed) -> Result<Ordering, String> {
     let order = match (&a.value, &b.value) {
         (Value::Number(a), Value::Number(b)) => a.as_f64().partial_cmp(&b.as_f64()),
@@ -73,7 +72,7 @@ fn order(a: &Typed, b: &Typed) -> Result<Ordering, String> {
     order.ok_or_else(|| "invalid type for comparison".to_owned())
 }
 
-/// A number of things.
+/// Converts a value to a non-negative integer.
 fn count(value: &Typed) -> Result<usize, String> {
     let number = value.value.as_u64().and_then(|number| usize::try_from(number).ok());
     number.ok_or_else(|| format!("expected a number, not {}", value.shown()))
@@ -83,7 +82,7 @@ fn blanks(number: &Typed) -> Result<String, String> {
     Ok(" ".repeat(count(number)?.min(COLUMNS_MAX)))
 }
 
-/// Go's `Sprint`: a blank only between two that are both no texts.
+/// Go's `Sprint`: adds a space between operands only if neither is a string.
 fn print(values: &[Typed]) -> String {
     let mut out = String::new();
     let mut is_behind_text = true;
@@ -98,8 +97,8 @@ fn print(values: &[Typed]) -> String {
     out
 }
 
-/// Go's `%s`, `%v`, `%d`, `%q`, `%t`, `%f` and `%%`, with a width and a precision. Any value is printed by any of
-/// them as it can be.
+/// Supports Go's `%s`, `%v`, `%d`, `%q`, `%t`, `%f` and `%%`, with width and precision. Unlike in
+/// Go, every verb accepts every type.
 fn printf(format: &str, values: &[Typed]) -> Result<String, String> {
     let mut out = String::new();
     let mut values = values.iter();
@@ -137,7 +136,7 @@ fn printf(format: &str, values: &[Typed]) -> Result<String, String> {
     Ok(out + rest)
 }
 
-/// Fills a text up: `5` in front, `-5` behind it, `05` with zeros, which come behind a number's sign.
+/// Pads to a width: `5` on the left, `-5` on the right, `05` with zeros after a number's sign.
 fn padded(text: &str, width: &str, is_number: bool) -> String {
     let columns = width.trim_start_matches('-').parse::<usize>().unwrap_or(0).min(COLUMNS_MAX);
     match (width.chars().next(), text.strip_prefix('-')) {
@@ -151,7 +150,7 @@ fn padded(text: &str, width: &str, is_number: bool) -> String {
     }
 }
 
-/// `.Label "x"` of a list's line: that label's value; of its heading: the end of the label's name.
+/// Evaluates `.Label "x"`: the label's value in a row, or the last part of its name in the heading.
 pub(super) fn label(labels: &Value, name: &str) -> Value {
     match labels {
         Value::Object(labels) => labels.get(name).cloned().unwrap_or_else(|| "".into()),
@@ -190,7 +189,7 @@ fn index(value: &Typed, keys: &[Typed]) -> Result<Typed, String> {
     Ok(found)
 }
 
-/// The part of a text or a list from one place to another: `slice x 1 2`.
+/// Slices a string or a list, as in `slice x 1 2`.
 fn slice(value: &Typed, places: &[Typed]) -> Result<Typed, String> {
     let place = |at: usize, usual: usize| places.get(at).map_or(Ok(usual), count);
     let (from, to) = (place(0, 0)?, place(1, length(&value.value)?)?);
@@ -203,7 +202,7 @@ fn slice(value: &Typed, places: &[Typed]) -> Result<Typed, String> {
     Ok(Typed { value: part, kind: value.kind })
 }
 
-/// Each word with a capital.
+/// Capitalizes each word.
 fn title(text: &str) -> String {
     let mut out = String::new();
     let mut begins = true;
@@ -223,7 +222,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// What a function of these values gives, as it is printed.
+    /// Calls a function and returns its printed result or its error.
     fn called(name: &str, values: Value) -> String {
         let values: Vec<Typed> =
             Typed::from(values).items().unwrap().into_iter().map(|it| it.1).collect();
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn functions_are_gos_and_dockers() {
+    fn functions_match_go_and_docker() {
         for (name, values, expected) in [
             ("print", json!(["web", "=", "abc"]), "web=abc"),
             ("print", json!([1, 2, "a", 3, true]), "1 2a3 true"),
@@ -263,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn printf_is_gos() {
+    fn printf_matches_go() {
         let printf = |format: &str, values: Vec<Value>| {
             printf(format, &values.into_iter().map(Typed::from).collect::<Vec<_>>())
         };

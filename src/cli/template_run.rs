@@ -1,13 +1,13 @@
-//! Fills a template that was read with a value.
+//! Evaluates a parsed `--format` template.
 
 use super::template::{Node, Pipe, TemplateError, Term};
 use super::template_functions::{call, keeps_headings, label};
 use super::template_types::{HEADING, LINE, Typed};
 use crate::base::escape;
 
-/// What a template knows while it is filled.
+/// The evaluation state.
 pub(super) struct Scope {
-    /// The variables, the newest last; `$`, the whole value, is the first.
+    /// Variables in order of declaration. The first is `$`, the root value.
     variables: Vec<(String, Typed)>,
     is_heading: bool,
     /// Whether control characters in printed values are escaped.
@@ -20,7 +20,8 @@ impl Scope {
         Self { variables, is_heading: whole.kind == HEADING, escapes }
     }
 
-    /// Fills a block, in which `.` is `dot`; its variables end with it.
+    /// Evaluates a block with `.` bound to `dot`. Variables declared in it go out of scope at its
+    /// end.
     pub(super) fn run(
         &mut self,
         nodes: &[Node],
@@ -76,8 +77,8 @@ impl Scope {
         Ok(())
     }
 
-    /// Gives the variables in front of a pipe their values, the last value to the last one: a range has a key,
-    /// too, for whoever wants it.
+    /// Assigns `values` to the pipeline's variables, matching from the end, so that a `range` with
+    /// one variable binds the element and not the key.
     fn set(&mut self, pipe: &Pipe, values: &[&Typed]) -> Result<(), TemplateError> {
         for (name, value) in pipe.sets.names.iter().rev().zip(values.iter().rev()) {
             if pipe.sets.are_new {
@@ -100,7 +101,8 @@ impl Scope {
                 let value = self.term(pipe, term, dot)?.unwrap_or_default();
                 let decides = if value.truth() { "or" } else { "and" };
                 values.push(value);
-                // As in Go since 1.18: what follows may be a field of something that is not there.
+                // Short-circuit, as in Go since 1.18: a later argument may be a field of a nil
+                // value.
                 if matches!(first, Term::Function(name) if name == decides) {
                     break;
                 }
@@ -146,14 +148,14 @@ impl Scope {
     }
 }
 
-/// What is at the end of a path; nothing where nobody knows what that would be.
+/// Follows a field path. Returns `None` for Go's `<no value>`.
 fn fields(pipe: &Pipe, from: &Typed, path: &[String]) -> Result<Option<Typed>, TemplateError> {
     let Some((first, rest)) = path.split_first() else {
         let mut whole = from.clone();
         if whole.kind == LINE
             && let Some(line) = whole.value.as_object_mut()
         {
-            // Of a line of a list this is a function, no column.
+            // In a table row, `Label` is a function and not a column.
             line.remove("Label");
         }
         return Ok(Some(whole));

@@ -1,19 +1,20 @@
-//! What a template sees: the API's JSON with the types that Docker's client has for it. The JSON leaves out what is
-//! empty, and tells neither a time from a text nor a map from a struct.
+//! Annotates the API's JSON with the Go types of Docker's client, for use in templates. The JSON
+//! alone omits empty fields and cannot distinguish a time from a string or a map from a struct.
 
 use serde_json::{Map, Value};
 
 use crate::base::base64;
 use crate::base::duration::format_duration;
 
-/// A line of a list.
+/// The type name of a table row.
 pub(super) const LINE: &str = "Line";
 
-/// The heading of a list.
+/// The type name of a table heading.
 pub(super) const HEADING: &str = "Heading";
 
-/// The fields of each struct; one without a type is a text. Of `Info`, `SystemVersion` and images only what may be
-/// left out or is more than its JSON. `@` is an embedded struct, whose fields the JSON has in the struct itself.
+/// The fields of each struct. A field without a type is a string. For `Info`, `SystemVersion` and
+/// images, only fields that may be omitted or need a type are listed. `@` marks an embedded struct,
+/// which is flattened in the JSON.
 const TYPES: &str = "\
 Service Meta:@ ID Version:Version CreatedAt:time UpdatedAt:time Spec:ServiceSpec PreviousSpec:*ServiceSpec
 Service Endpoint:Endpoint UpdateStatus:*UpdateStatus ServiceStatus:*ServiceStatus JobStatus:*JobStatus
@@ -133,12 +134,13 @@ GraphDriver Name Data:{}text
 RootFs Type Layers:[]text BaseLayer
 ImageMetadata LastTagTime:time";
 
-/// A value, and what it is in Go.
+/// A JSON value with its Go type.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Typed {
     pub(super) value: Value,
-    /// `text`, `number`, `truth`, `time`, `span`, `bytes` or a struct's name; in front of it `*` for a pointer, `[]` for a
-    /// list or `{}` for a map. Nothing where only the JSON tells.
+    /// `text`, `number`, `truth` (bool), `time`, `span` (duration), `bytes` or a struct name,
+    /// prefixed with `*` for a pointer, `[]` for a slice or `{}` for a map. Empty if the type is
+    /// unknown.
     pub(super) kind: &'static str,
 }
 
@@ -149,13 +151,14 @@ impl From<Value> for Typed {
 }
 
 impl Typed {
-    /// The field of a struct or the entry of a map; nothing where a map has none of this name, or nobody knows.
+    /// Looks up a struct field or map entry. Returns `None` if it is missing from a map or from a
+    /// value of unknown type.
     pub(super) fn field(&self, name: &str) -> Result<Option<Self>, String> {
         if self.value.is_null() && self.kind.starts_with('*') {
             return Err(format!("nil pointer evaluating {}.{name}", self.kind));
         }
         if let Some(kind) = self.kind.strip_prefix("{}") {
-            // What users name is theirs, capitals and all.
+            // Map keys are user-defined, so they are case-sensitive.
             return Ok(self.value.get(name).map(|value| Self { value: value.clone(), kind }));
         }
         let found = self.value.get(name).or_else(|| as_in_go(&self.value, name));
@@ -172,14 +175,14 @@ impl Typed {
         }
     }
 
-    /// What a field, an entry or an item is.
+    /// The type of a field, map entry or list element.
     pub(super) fn kind_of(&self, name: &str) -> &'static str {
         let kind = self.kind.trim_start_matches('*');
         let item = kind.strip_prefix("[]").or_else(|| kind.strip_prefix("{}"));
         item.or_else(|| field_of(kind, name)).unwrap_or_default()
     }
 
-    /// What is in a list or a map, each with its key; nothing where it is neither.
+    /// The keys and values of a list or map, or `None` for other types.
     pub(super) fn items(&self) -> Option<Vec<(Self, Self)>> {
         let item = |key: Value, name: &str, value: &Value| {
             (Self::from(key), Self { value: value.clone(), kind: self.kind_of(name) })
@@ -197,8 +200,7 @@ impl Typed {
         }
     }
 
-    /// Whether Go counts it as true: no nil, not zero, not empty. A struct is true whatever it holds, and so is a
-    /// pointer that is set.
+    /// Go's truthiness: not nil, zero or empty. Structs and non-nil pointers are always true.
     pub(super) fn truth(&self) -> bool {
         match &self.value {
             Value::Null => false,
@@ -213,7 +215,7 @@ impl Typed {
         }
     }
 
-    /// As Go's `%v` prints it.
+    /// Formats the value like Go's `%v`.
     pub(super) fn shown(&self) -> String {
         match (&self.value, self.kind.trim_start_matches('*')) {
             (Value::Null, kind) if kind.starts_with("[]") => "[]".to_owned(),
@@ -242,7 +244,7 @@ impl Typed {
     }
 }
 
-/// What a struct's field is; nothing where it has none of this name.
+/// The type of a struct's field, or `None` if there is no such field.
 fn field_of(of: &str, name: &str) -> Option<&'static str> {
     let lines = TYPES.lines().filter_map(|line| line.split_once(' '));
     let fields = lines.filter(|(known, _)| *known == of).flat_map(|(_, fields)| fields.split(' '));
@@ -250,13 +252,13 @@ fn field_of(of: &str, name: &str) -> Option<&'static str> {
     fields.find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
 }
 
-/// A field whose name in Go has other capitals than in the API: `ID` is `Id` for some, and so on.
+/// Looks up a field ignoring case, because Go and the API sometimes differ, as in `ID` and `Id`.
 fn as_in_go<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
     let mut fields = value.as_object()?.iter();
     fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-/// What a field is that the JSON does not have.
+/// The zero value for a field that the JSON omits.
 pub(super) fn left_out(kind: &str) -> Value {
     match kind {
         "" | "text" | "bytes" => "".into(),
@@ -286,7 +288,7 @@ mod tests {
     use crate::model::engine::{Driver, container_spec, image, network, node, service, swarm};
     use crate::model::engine::{system, task, volume};
 
-    /// Reads nothing: it says the name and the fields of the struct that is asked for.
+    /// A deserializer that returns the requested struct's name and fields as its error.
     struct Fields;
 
     impl<'de> serde::Deserializer<'de> for Fields {
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_every_field_that_the_api_may_leave_out() {
+    fn type_table_covers_all_api_fields() {
         for told in [
             fields::<service::Service>(),
             fields::<service::ServiceSpec>(),
@@ -365,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_every_struct_that_it_names() {
+    fn type_table_defines_all_referenced_structs() {
         let fields = TYPES.lines().flat_map(|line| line.split(' ').skip(1));
         let kinds = fields.filter_map(|field| field.split_once(':'));
         for (_, kind) in kinds {
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_shown_as_go_has_it() {
+    fn service_fields_print_as_in_go() {
         let container = json!({"Image": "a", "StopGracePeriod": 3_000_000_000u64});
         let service = json!({
             "ID": "s1", "CreatedAt": "2026-11-22T10:21:42.29Z", "Endpoint": {"Spec": {}},
@@ -425,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_has_is_an_error_and_what_is_left_out_is_not() {
+    fn unknown_fields_fail_but_omitted_fields_do_not() {
         let error = |at: &str, why: &str| {
             format!("template parsing error: template: :1: executing \"\" at <{at}>: {why}")
         };

@@ -1,4 +1,4 @@
-//! Tests of the command line without a daemon: spellings, help, and that the two agree.
+//! Tests of flag parsing and help output, and of their consistency. No daemon is needed.
 
 use argh::{ArgsInfo, CommandInfoWithArgs, FlagInfoKind, FromArgs};
 use expect_test::{expect, expect_file};
@@ -11,7 +11,7 @@ fn split(line: &[&str]) -> Vec<String> {
     line.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// The rewritten line, or what is told instead.
+/// Returns the normalized command line, or the first line of the error or help text.
 fn rewritten(line: &[&str]) -> String {
     match normalise(Skep::get_args_info(), &split(line)) {
         Ok(invocation) => invocation.args.join(" "),
@@ -20,7 +20,7 @@ fn rewritten(line: &[&str]) -> String {
 }
 
 #[test]
-fn dockers_spellings_become_arghs() {
+fn docker_flag_syntax_is_normalized_for_argh() {
     for (line, expected) in [
         (&["service", "ls"][..], "service ls --"),
         (&["service", "list", "-q"], "service ls --quiet --"),
@@ -80,7 +80,7 @@ fn dockers_spellings_become_arghs() {
     }
 }
 
-/// What is typed, and what is said of it.
+/// Command lines and their expected output.
 const TYPED: &[(&[&str], &str)] = &[
     (&["service", "create", "--bogus", "x"], "unknown flag: --bogus"),
     (&["service", "create", "-n"], "unknown shorthand flag: 'n' in -n"),
@@ -164,13 +164,13 @@ const TYPED: &[(&[&str], &str)] = &[
 ];
 
 #[test]
-fn what_is_wrong_is_named() {
+fn usage_errors_name_the_problem() {
     for (line, expected) in TYPED {
         assert_eq!(rewritten(line), *expected, "{line:?}");
     }
 }
 
-/// Every command without commands below it, with its path.
+/// Collects the path of every leaf command.
 fn leaves(path: &[&'static str], info: CommandInfoWithArgs, out: &mut Vec<Vec<&'static str>>) {
     if info.commands.is_empty() {
         out.push(path.to_vec());
@@ -263,7 +263,7 @@ fn help(line: &[&str], columns: usize) -> String {
 }
 
 #[test]
-fn help_is_laid_out_as_dockers() {
+fn help_layout_matches_docker() {
     expect_file!["../../tests/data/cli/help-service-create.txt"]
         .assert_eq(&help(&["service", "create"], 80));
     expect_file!["../../tests/data/cli/help-service-update.txt"]

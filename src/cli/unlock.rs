@@ -1,4 +1,4 @@
-//! `unlock`, `unlock-key` and `update`: managers that lock themselves.
+//! The `unlock`, `unlock-key` and `update` commands: manager autolock and cluster settings.
 
 use argh::ArgsInfo;
 
@@ -22,7 +22,7 @@ pub fn unlock(ctx: &mut Context) -> Result<(), CliError> {
     ctx.client.post("/swarm/unlock", &UnlockKey { unlock_key: key }).map(drop)
 }
 
-/// Shows the unlock key, or makes another one.
+/// Shows or rotates the unlock key.
 pub fn unlock_key(args: &UnlockKeyArgs, ctx: &mut Context) -> Result<(), CliError> {
     if args.rotate {
         let swarm: Swarm = ctx.client.get("/swarm")?;
@@ -51,7 +51,7 @@ fn key(ctx: &Context) -> Result<String, CliError> {
     Ok(answer.unlock_key)
 }
 
-/// What the key is for.
+/// Prints the unlock key with instructions.
 pub fn show_key(ctx: &mut Context) -> Result<(), CliError> {
     let key = key(ctx)?;
     ctx.print(&format!(

@@ -1,4 +1,4 @@
-//! `volume …`.
+//! The `volume` subcommands.
 
 use super::args::volume::{Create, Inspect, Ls, Prune, Release, Rm, VolumeCommand};
 use super::client::encode;
@@ -41,7 +41,6 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
     ],
 };
 
-/// Runs one command.
 pub fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create(args) => create(args, ctx),

@@ -1,8 +1,8 @@
-//! Carries out the worker's actions on a bounded pool of threads that end when idle.
+//! Executes the worker's actions on a bounded pool of threads that exit when idle.
 //!
-//! What runs and what waits, `lanes` says: eight pulls from a dead registry cannot keep a container
-//! from being stopped or another from being started, nor can a card that stalls. Beside the lanes run
-//! the probes of health checks.
+//! `lanes` schedules the actions in separate queues, so that neither pulls from a dead registry nor
+//! a stalled SD card can block stopping or starting a container. Health check probes run outside
+//! those queues.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,29 +25,29 @@ use crate::logic::worker::io::{Action, Found, Input, Outcome, Probe, Record};
 use crate::model::delivery::Contents;
 use crate::model::node::NodeDescription;
 
-/// How long a leaving node waits for actions under way: shorter than a command line waits.
+/// How long a leaving node waits for running actions. Shorter than the CLI's timeout.
 const GIVE_UP_WAIT: std::time::Duration = std::time::Duration::from_secs(20);
 
-/// Probes of health checks at once; more wait for their turn. Each is a thread and a runc of 2 MiB while it
-/// lasts, which may be its whole time-out. Few of them start at once (`host::runtime`).
+/// Maximum concurrent health check probes; further ones are queued. Each costs a thread and a 2 MiB
+/// runc process, possibly for its whole timeout. `host::runtime` limits how many start at once.
 const PROBES_MAX: usize = 64;
 
-/// The lanes and their threads.
+/// The action executor.
 #[derive(Debug)]
 pub(super) struct Acts {
     steps: Arc<Steps>,
     events: Events,
     lanes: Lanes<Work>,
-    /// Pulls under way; the flag ends one that nobody waits for any more.
+    /// Running pulls. Setting the flag cancels a pull that no task needs any more.
     pulls: BTreeMap<Absent, Arc<AtomicBool>>,
     mount_waits: MountWaits,
     probing: usize,
-    /// One of a task at most.
+    /// Queued probes, at most one per task.
     probes: VecDeque<(TaskId, Probe)>,
-    /// Tasks that nothing is done to before a leader has told of them: they have no record.
+    /// Tasks found without a record. They are left untouched until a leader sends its assignments.
     unread: BTreeSet<TaskId>,
     leaving: Option<SyncSender<Result<(), Failure>>>,
-    /// The daemon was told to stop while the node left.
+    /// The daemon received a stop request while the node was leaving.
     stop_after: bool,
 }
 
@@ -71,34 +71,33 @@ impl Acts {
         facts::as_of_now(self.steps.description(), &self.steps.runtime)
     }
 
-    /// Remembers who is to be told when everything is removed.
+    /// Stores the channel that is notified when cleanup is complete.
     pub(super) fn leaving(&mut self, answer: SyncSender<Result<(), Failure>>) {
         self.leaving = Some(answer);
     }
 
-    /// Who is to be told when everything is removed.
     pub(super) fn take_leaving(&mut self) -> Option<SyncSender<Result<(), Failure>>> {
         self.leaving.take()
     }
 
-    /// Nothing more is begun or made.
+    /// Discards queued work, cancels pulls and prevents new resources from being created.
     pub(super) fn close(&mut self) {
         self.steps.close();
         self.lanes.clear();
         self.pulls.values().for_each(|unwanted| unwanted.store(true, Ordering::Relaxed));
-        // Those under way end with their containers.
+        // Running probes exit with their containers.
         self.probes.clear();
     }
 
-    /// The daemon ends when the node has left.
+    /// Defers a stop request until the node has left.
     pub(super) fn stop_after_leaving(&mut self) {
         log::info!("stopping when the node has left");
         self.stop_after = true;
     }
 
-    /// The node leaves: nothing more is begun, and what is under way ends at its next step. Returns
-    /// when it has, or after a while: a registry that does not answer is waited for, but nothing is made
-    /// afterwards.
+    /// Cancels all work because the node is leaving. Running actions stop at their next step. Waits
+    /// for them up to `GIVE_UP_WAIT`; an action that takes longer, such as a pull from an
+    /// unresponsive registry, creates nothing afterwards.
     pub(super) async fn give_up(&mut self, events: &Receiver<Event>) {
         self.close();
         let all = async {
@@ -138,8 +137,8 @@ impl Acts {
         }
     }
 
-    /// What is here of tasks without a record that all assignments of a leader name; the others of
-    /// them are removed.
+    /// Resolves the tasks without a record once complete assignments arrive: returns those that are
+    /// still assigned and removes the others.
     pub(super) fn found_late(&mut self, assignments: &Assignments) -> Vec<Found> {
         if self.unread.is_empty() || !assignments.complete {
             return Vec::new();
@@ -154,7 +153,7 @@ impl Acts {
         found
     }
 
-    /// Begins an action, or queues it.
+    /// Starts or queues an action.
     pub(super) fn begin(&mut self, task: TaskId, action: Action, record: Option<Box<Record>>) {
         let kind = match action {
             Action::Prepare(_) => Kind::Making,
@@ -170,13 +169,13 @@ impl Acts {
         self.next();
     }
 
-    /// Begins a probe, or queues it.
+    /// Starts or queues a probe.
     pub(super) fn probe(&mut self, task: TaskId, probe: Probe) {
         self.probes.push_back((task, probe));
         self.next_probe();
     }
 
-    /// A probe ended: the next one begins.
+    /// Records that a probe finished and starts the next one.
     pub(super) fn probed(&mut self) {
         self.probing = self.probing.saturating_sub(1);
         self.next_probe();
@@ -198,25 +197,25 @@ impl Acts {
         .detach();
     }
 
-    /// Keeps a fence, without a word on how that went.
+    /// Persists a fence in the background. The result is not reported.
     pub(super) fn keep_fence(&self, fence: Fence) {
         let steps = Arc::clone(&self.steps);
         smol::unblock(move || steps.keep_fence(fence)).detach();
     }
 
-    /// Replaces the sealed copies in the background.
+    /// Replaces the encrypted copies on disk in the background.
     pub(super) fn seal(&self, contents: Contents) {
         let sealed = Arc::clone(&self.steps.sealed);
         sealed.set(contents);
         smol::unblock(move || sealed.flush()).detach();
     }
 
-    /// Renews the lease that the shims hold: some bytes in memory, so that nobody waits for it.
+    /// Renews the shims' lease. This only writes a few bytes in memory, so it does not block.
     pub(super) fn renew_lease(&self, until: Option<Time>) {
         self.steps.renew_lease(until);
     }
 
-    /// An action ended: the next one of its lane begins. Returns the outcome for the worker.
+    /// Records that an action finished and starts the next one. Returns the outcome for the worker.
     pub(super) fn ended(&mut self, task: TaskId, outcome: Outcome) -> Outcome {
         self.lanes.ended(task);
         self.next();
@@ -228,13 +227,14 @@ impl Acts {
         self.mount_waits.mounted(point)
     }
 
-    /// An action waits for an image, which is pulled.
+    /// Parks an action until its missing image has been pulled.
     pub(super) fn absent(&mut self, image: Absent, task: TaskId, work: Work) {
         self.lanes.absent(image, task, work);
         self.next();
     }
 
-    /// A task that is being prepared need not be: if it waits for its image, that has ended.
+    /// Cancels the preparation of a task if it is waiting for its image. Returns the failure to
+    /// pass to the worker.
     pub(super) fn unwanted(&mut self, task: TaskId) -> Option<Input> {
         let (_, image) = self.lanes.withdraw(task)?;
         if let Some(unwanted) = image.and_then(|image| self.pulls.get(&image)) {
@@ -245,7 +245,7 @@ impl Acts {
         Some(Input::Acted { task, outcome })
     }
 
-    /// A pull ended: who waited for it goes on, or is told here why it cannot.
+    /// Handles a finished pull: requeues the actions that waited for it, or returns their failures.
     pub(super) fn pulled(
         &mut self,
         image: &Absent,
@@ -259,7 +259,7 @@ impl Acts {
                     let work = Work { lease: Some(Arc::clone(lease)), ..work };
                     self.lanes.push(Kind::Making, task, work);
                 }
-                // It came when the pull had been given up.
+                // The action arrived after the pull was cancelled, so pull again.
                 Err(_) if unwanted => self.lanes.absent(image.clone(), task, work),
                 Err(outcome) => told.push(Input::Acted { task, outcome: outcome.clone() }),
             }
@@ -268,7 +268,7 @@ impl Acts {
         told
     }
 
-    /// Begins what may begin now.
+    /// Starts all work that the queues allow.
     fn next(&mut self) {
         while let Some(begin) = self.lanes.next() {
             let (steps, events) = (Arc::clone(&self.steps), self.events.clone());

@@ -1,7 +1,8 @@
-//! Who waits for the manager's answer: users, other managers, machines that join, the daemon itself.
+//! Tracks pending manager commands from users, other managers, joining nodes and the daemon itself.
 //!
-//! A user's command that this manager cannot do is passed on to the leader, under the same request
-//! id, and asked again while there is none: so a change of the leader is a delay and no error.
+//! A user's command that this manager cannot execute is forwarded to the leader under the same
+//! request id, and is retried while there is no leader. A leader change therefore causes a delay
+//! and not an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,49 +25,49 @@ use crate::model::peer::AskedLogs;
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::WireError;
 
-/// Most commands that wait for their answer at once.
+/// Maximum number of pending commands.
 const WAITING_MAX: usize = 1_024;
 
-/// Between two tries of a command.
+/// Delay between retries.
 const AGAIN: Span = Span::from_millis(200);
 
-/// A command is tried again for this long while nobody leads: longer than an election takes.
+/// How long a command is retried without a leader. Longer than an election takes.
 pub(super) const LEADERLESS: Span = Span::from_secs(6);
 
-/// The last try is not later than this after the first.
+/// How long a command is retried in total.
 const TRIES: Span = Span::from_secs(COMMAND_SECS_MAX - 2);
 
-/// Where an answer goes.
+/// The recipient of a command's result.
 #[derive(Debug)]
 pub(super) enum Waiter {
     /// A user of this node.
     User { command: Box<Command>, answer: SyncSender<Result<Reply, Failure>>, since: Time },
-    /// Another manager, for a user of its own.
+    /// Another manager that forwarded a user's command.
     Manager { answer: Sender<Vec<u8>> },
-    /// A machine that joins.
+    /// A joining node.
     Join(Box<Joining>),
-    /// The node's address or its manager's is written.
+    /// An update of a node's address or manager address.
     Address { node: NodeId, number: u64 },
-    /// The cluster's trust is written.
+    /// An update of the cluster's CA state.
     Trust,
-    /// The unlock key of a new cluster is written.
+    /// The write of a new cluster's unlock key.
     Lock,
-    /// A step of its rotation is.
+    /// A step of a rotation.
     Rotation,
-    /// Nobody: it is done again when it is still needed.
+    /// No recipient. The command is reissued if it is still needed.
     Nobody,
 }
 
-/// All who wait.
+/// The pending commands.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     all: BTreeMap<RequestId, Waiter>,
-    /// When to ask again.
+    /// Scheduled retries.
     again: BTreeSet<(Time, RequestId)>,
 }
 
 impl Waiting {
-    /// When a command is to be tried again.
+    /// The time of the next retry.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.again.first().map(|(at, _)| *at)
     }
@@ -77,7 +78,7 @@ impl Waiting {
 }
 
 impl Brain {
-    /// A user asks something.
+    /// Handles a user's command.
     pub(super) fn ask(&mut self, command: Command, answer: SyncSender<Result<Reply, Failure>>) {
         if self.node.seat.is_none() {
             return reply(&answer, Err(Failure::NotManager));
@@ -90,19 +91,19 @@ impl Brain {
         self.put(command, waiter);
     }
 
-    /// Asks this node's manager.
+    /// Submits a command to this node's manager.
     pub(super) fn put(&mut self, command: Command, waiter: Waiter) {
         let request = RequestId::new(self.requests.next_u128());
         self.put_as(request, command, waiter);
     }
 
-    /// Asks it under a number that the asker has chosen.
+    /// Submits a command under the caller's request id.
     pub(super) fn put_as(&mut self, request: RequestId, command: Command, waiter: Waiter) {
         self.waiting.all.insert(request, waiter);
         self.to_manager.push_back(Input::Command { request, command });
     }
 
-    /// Another manager asks for its user.
+    /// Handles a command forwarded by another manager.
     pub(super) fn forward_asked(&mut self, from: NodeId, bytes: &[u8], answer: Sender<Vec<u8>>) {
         let refuse = |error| self.respond_to_manager(&answer, Err(error));
         let member = self.node.seat.as_ref().is_some_and(|seat| {
@@ -116,7 +117,7 @@ impl Brain {
             Ok(asked) => asked,
             Err(err) => return refuse(CommandError::Invalid(chain::text(&err))),
         };
-        // The same one again: the connection before broke, so nobody waits for the first answer.
+        // A repeated request id replaces the earlier waiter, whose connection has broken.
         if self.waiting.is_full() {
             return refuse(CommandError::Busy(BUSY.to_owned()));
         }
@@ -136,7 +137,7 @@ impl Brain {
         }
     }
 
-    /// The leader answered what was passed on, or it could not be reached.
+    /// Handles the leader's response to a forwarded command. `None` means that it was unreachable.
     pub(super) fn forwarded(&mut self, request: RequestId, answer: Option<&[u8]>) {
         let result = match answer.map(wire::decode_answer) {
             Some(Ok(answer)) => answer.into_reply(),
@@ -147,7 +148,7 @@ impl Brain {
             None => Err(CommandError::NotLeader { leader: None }),
         };
         if let Some(waiter) = self.waiting.all.remove(&request) {
-            // What the other one says of its leader is no news here.
+            // Ignore the other manager's leader hint.
             let result = match result {
                 Err(CommandError::NotLeader { .. }) => {
                     Err(CommandError::NotLeader { leader: None })
@@ -158,7 +159,7 @@ impl Brain {
         }
     }
 
-    /// This node's manager answered.
+    /// Handles a response from this node's manager.
     pub(super) fn answered(&mut self, request: RequestId, result: Result<Reply, CommandError>) {
         if let Some(waiter) = self.waiting.all.remove(&request) {
             self.settle(request, waiter, result);
@@ -204,8 +205,8 @@ impl Brain {
         }
     }
 
-    /// Passes a command on, or sets a time to try it again; gives the error back when neither is of
-    /// use.
+    /// Forwards a command to the leader or schedules a retry. Returns the error if neither is
+    /// possible.
     fn try_elsewhere(
         &mut self,
         request: RequestId,
@@ -215,7 +216,7 @@ impl Brain {
     ) -> Option<CommandError> {
         let now = self.clock.now().mono;
         let leader = match &error {
-            // What a leader sees is not told to others: a read is asked again here.
+            // Reads are never forwarded; they are retried locally.
             CommandError::NotLeader { .. } if matches!(command, Command::Read) => None,
             CommandError::NotLeader { leader } => leader.filter(|it| *it != self.node.id),
             _other => None,
@@ -251,7 +252,7 @@ impl Brain {
         None
     }
 
-    /// Tries again what is due.
+    /// Resubmits the commands whose retry is due.
     pub(super) fn ask_again(&mut self, now: Time) {
         while let Some((at, request)) = self.waiting.again.first().copied() {
             if at > now {
@@ -265,7 +266,7 @@ impl Brain {
         }
     }
 
-    /// This node has no manager any more.
+    /// Fails all pending commands because this node is no longer a manager.
     pub(super) fn give_up_waiting(&mut self) {
         let waiting = std::mem::take(&mut self.waiting);
         for waiter in waiting.all.into_values() {
@@ -275,9 +276,9 @@ impl Brain {
         }
     }
 
-    /// Asks a node for logs, at the address that is known of it.
+    /// Requests logs from a node at its known address.
     pub(super) fn ask_logs(&self, node: NodeId, asked: AskedLogs, said: Sender<Said>) {
-        // Without one the asker's end is told by the other one's drop.
+        // Without an address `said` is dropped, which the requester sees as a closed channel.
         if let Some(address) = self.address_of(node) {
             self.node.links.ask_logs(node, address, asked, said);
         }
@@ -297,14 +298,14 @@ impl Brain {
 
     /// Runs a process in a container of a node.
     pub(super) fn exec(&self, node: NodeId, work: Box<ExecWork>) {
-        // A worker knows of no other node, and needs no way to itself.
+        // A worker knows no node addresses, and a local exec needs none.
         let here = (node == self.node.id).then(String::new);
         if let Some(address) = here.or_else(|| self.address_of(node)) {
             self.node.links.exec(node, address, work);
         }
     }
 
-    /// A follower does not know how nodes are: it shows what the leader told it.
+    /// A follower does not track node liveness, so it fills in the states last sent by the leader.
     fn with_states(
         &self,
         view: Arc<crate::logic::manager::io::View>,

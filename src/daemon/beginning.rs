@@ -1,4 +1,4 @@
-//! How a cluster begins, and begins anew from one manager: what is asked, and when it is answered.
+//! Handles `init` requests: bootstrapping a cluster and `--force-new-cluster`.
 
 use std::sync::mpsc::SyncSender;
 
@@ -11,16 +11,16 @@ use crate::base::time::Span;
 use crate::host::address;
 use crate::model::cluster::Founding;
 
-/// Who waits for a cluster that begins.
+/// A pending `init` request.
 #[derive(Debug)]
 pub(super) struct Beginner {
     answer: SyncSender<Result<NodeId, Failure>>,
-    /// It has begun when its store is of this epoch.
+    /// The request completes when the store reaches this epoch.
     epoch: u64,
 }
 
 impl Brain {
-    /// What the new cluster begins with, and whom to tell when it is durable.
+    /// Sets the bootstrap parameters and the channel to notify once the cluster is persisted.
     pub(super) fn answer_init(
         &mut self,
         founding: Founding,
@@ -36,7 +36,7 @@ impl Brain {
         self.init = Some(Beginner { answer, epoch: 1 });
     }
 
-    /// `init` on a node that is in a swarm: refused, but for a manager that is to go on alone.
+    /// Handles `init` on a node that is already in a swarm. Rejected without `force_new_cluster`.
     pub(super) fn init_again(
         &mut self,
         request: &InitRequest,
@@ -51,7 +51,8 @@ impl Brain {
         }
     }
 
-    /// Gives up a lost majority; the epoch that is to be committed then. Tasks are not touched.
+    /// Recovers from lost quorum by making this manager the only voter. Returns the epoch to wait
+    /// for. Tasks are unaffected.
     fn force_new_cluster(&mut self, advertise: &str) -> Result<u64, Failure> {
         if self.init.is_some() {
             return Err(Failure::AlreadySwarm);
@@ -83,7 +84,7 @@ impl Brain {
         Ok(epoch)
     }
 
-    /// The address that was given; none where it is this node's already.
+    /// Resolves the requested advertise address. Returns `None` if it is empty or unchanged.
     fn other_address(&self, advertise: &str) -> Result<Option<String>, Failure> {
         if advertise.is_empty() {
             return Ok(None);
@@ -93,7 +94,7 @@ impl Brain {
         Ok(Some(chosen).filter(|it| *it != self.identity.advertise))
     }
 
-    /// The disk has refused what the cluster begins with.
+    /// Fails a pending `init` because the initial state could not be persisted.
     pub(super) fn refuse_init(&mut self, reason: &str) {
         if let Some(beginner) = self.init.take() {
             let text = format!(
@@ -104,7 +105,7 @@ impl Brain {
         }
     }
 
-    /// Answers who waits for the cluster, once it has begun.
+    /// Responds to a pending `init` once the cluster is bootstrapped.
     pub(super) fn tell_begun(&mut self) {
         let Some(seat) = &self.node.seat else { return };
         let epoch = seat.manager.store().cluster().map_or(0, |cluster| cluster.epoch);

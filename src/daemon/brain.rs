@@ -1,8 +1,8 @@
-//! The loop that drives the two machines, on the daemon's main thread.
+//! The event loop that drives the manager and worker state machines, on the daemon's main thread.
 //!
-//! It waits for the first event, takes what else is there (at most [`BATCH_EVENTS_MAX`]), steps the
-//! machines and performs what they want: log entries go to the log's thread as one batch, actions
-//! to the pool, tables to the proxy's thread. Nothing here waits for any of them.
+//! Each iteration waits for an event, drains up to [`BATCH_EVENTS_MAX`], steps the state machines
+//! and dispatches their outputs: Raft entries go to the log thread as one batch, actions to the
+//! thread pool, routing tables to the proxy thread. The loop never blocks on any of them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,26 +39,27 @@ use crate::logic::worker::{self, Worker};
 use crate::model::peer::ManagerAddress;
 use crate::model::validity::CERTIFICATE_LIFE;
 
-/// Most events taken before the machines' outputs are performed.
+/// Maximum number of events handled before the state machines are stepped.
 const BATCH_EVENTS_MAX: usize = 256;
 
-/// The longest that a daemon that stops waits for another leader and for its goodbye to be said.
+/// How long a stopping daemon waits to transfer leadership and notify the leader.
 const GOODBYE_MAX: Span = Span::from_secs(1);
 
-/// Why the loop ended.
+/// Why the event loop exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// The daemon is to stop; containers and proxy go on.
+    /// The daemon is stopping. Containers and the proxy keep running.
     Stop,
-    /// The machine goes down: what runs is to be stopped.
+    /// The host is shutting down, so containers must be stopped.
     GoesDown,
-    /// The node leaves its swarm: everything of it is to be removed.
+    /// The node is leaving its swarm, so all swarm state must be removed.
     Leave,
-    /// The log holds what this release cannot read. What runs goes on; the daemon must end.
+    /// A fatal error, such as a log that this release cannot read. The daemon must exit; containers
+    /// keep running.
     Broken(String),
 }
 
-/// The machines of a node that is in a swarm, and what carries out their wishes.
+/// A swarm node's state machines and the components that execute their outputs.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) id: NodeId,
@@ -70,14 +71,14 @@ pub(super) struct Node {
     pub(super) links: Links,
 }
 
-/// What makes a node a manager.
+/// The manager state machine and its Raft log thread.
 #[derive(Debug)]
 pub(super) struct Seat {
     pub(super) manager: Manager,
     pub(super) log: LogThread,
 }
 
-/// What the loop is made with, besides the node.
+/// The inputs for constructing the event loop, other than the node.
 #[derive(Debug)]
 pub(super) struct Setting {
     pub(super) host: Arc<Host>,
@@ -85,14 +86,14 @@ pub(super) struct Setting {
     pub(super) identity: Identity,
     pub(super) clock: Clock,
     pub(super) requests: Rng,
-    /// Where managers were reached last; none where this node made the cluster.
+    /// Last known manager addresses. Empty if this node created the cluster.
     pub(super) managers: Vec<ManagerAddress>,
-    /// The root of a cluster that has none in its store yet.
+    /// The root CA of a new cluster, until the store has it.
     pub(super) founding: Option<Authority>,
     pub(super) vault: Vault,
 }
 
-/// The loop's own state.
+/// The event loop's state.
 #[derive(Debug)]
 pub(super) struct Brain {
     pub(super) host: Arc<Host>,
@@ -105,32 +106,32 @@ pub(super) struct Brain {
     pub(super) to_manager: VecDeque<manager::io::Input>,
     pub(super) to_worker: VecDeque<worker::io::Input>,
     pub(super) writes: Vec<Persist>,
-    /// While this node's manager leads and decides.
+    /// Present while this node's manager is the leader.
     pub(super) lead: Option<Leading>,
     pub(super) own: Own,
     pub(super) gossip: Gossiping,
-    /// The cluster's trust, once the store has it.
+    /// The certificate issuer, once the store has the cluster's CA state.
     pub(super) issuer: Option<Issuer>,
     pub(super) founding: Option<Authority>,
-    /// How long certificates are to live in a cluster that has no trust yet.
+    /// The certificate lifetime to use when the cluster's CA state is first written.
     pub(super) certificate_life: Span,
     pub(super) lock: Locking,
-    /// Index up to which the store was looked at.
+    /// The last store index that was reconciled.
     pub(super) seen: u64,
-    /// Who leads, as far as this node's manager knows.
+    /// The current leader according to this node's manager.
     pub(super) leader: Option<NodeId>,
-    /// When the daemon stops at the latest, and whether this manager led when that began.
+    /// The shutdown deadline, and whether this manager was the leader when shutdown started.
     pub(super) stopping: Option<(Time, bool)>,
-    /// It stops because the machine goes down.
+    /// The daemon is stopping because the host is shutting down.
     pub(super) goes_down: bool,
-    /// It stops because the node leaves its swarm.
+    /// The daemon is stopping because the node is leaving its swarm.
     pub(super) leaves: bool,
-    /// When what is known of the cluster's services is written.
+    /// When to next persist the cached information about the cluster's services.
     pub(super) keep_known_at: Option<Time>,
     exits: Receiver<ExitEvent>,
-    /// Who asked for the cluster; answered when it is durable.
+    /// The pending `init` request, answered once the cluster is persisted.
     pub(super) init: Option<Beginner>,
-    /// What the node cannot go on with.
+    /// A fatal error that terminates the loop.
     pub(super) broken: Option<String>,
 }
 
@@ -168,11 +169,12 @@ impl Brain {
         }
     }
 
-    /// Runs until the daemon stops or the node leaves. Gives the node back, whose threads the
-    /// caller ends.
+    /// Runs until the daemon stops or the node leaves. Returns the node so that the caller can stop
+    /// its threads.
     pub(super) async fn run(mut self, events: &Receiver<Event>) -> (Node, Ended) {
         let description = self.node.acts.current_description();
-        // Who joined a cluster waits to be told of it.
+        // A manager that joined receives the cluster's state from the leader and must not
+        // bootstrap.
         let founds = self.own.managers.is_empty();
         if let Some(seat) =
             self.node.seat.as_mut().filter(|it| founds && !it.manager.is_bootstrapped())
@@ -222,7 +224,7 @@ impl Brain {
         }
     }
 
-    /// When to look although nothing happens.
+    /// The earliest timer deadline.
     fn deadline(&self) -> Option<Time> {
         let manager = self.node.seat.as_ref().and_then(|seat| seat.manager.deadline());
         let lead = self.lead.as_ref().and_then(|lead| lead.deadline(self.clock.now().mono));
@@ -233,7 +235,7 @@ impl Brain {
         all.into_iter().flatten().min()
     }
 
-    /// Whether a daemon that is to stop can.
+    /// Whether a requested shutdown can complete now.
     fn stopped(&mut self) -> bool {
         let Some((by, led)) = self.stopping else { return false };
         let said = self.has_said_goodbye(led);
@@ -241,7 +243,7 @@ impl Brain {
         said || self.clock.now().mono >= by
     }
 
-    /// Turns an event into an input of a machine, or into the loop's end.
+    /// Dispatches an event. Returns `Some` if the loop must exit.
     fn take(&mut self, event: Event) -> Option<Ended> {
         match event {
             Event::Command { command, answer } => self.ask(command, answer),
@@ -262,8 +264,7 @@ impl Brain {
                     reply(&answer, Err(Failure::Stopping));
                     return None;
                 }
-                // The caller of `leave` waits until everything is removed: whoever ends the loop
-                // keeps the answer.
+                // The response is sent after the loop has exited and cleanup is complete.
                 self.node.acts.leaving(answer);
                 self.leaves = true;
                 self.say_goodbye(GOODBYE_MAX);
@@ -308,17 +309,17 @@ impl Brain {
             Event::CheckImages { node, tasks, reply } => self.check_images(node, tasks, reply),
             Event::Exec { node, work } => self.exec(node, work),
             Event::Volumes(query) => self.node.links.query_volumes(query),
-            // Its containers have their time; whoever is in a hurry sends a second signal.
+            // Let containers use their grace period. A second signal forces an exit.
             Event::Stop if self.goes_down => {}
             Event::Stop if self.leaves => self.node.acts.stop_after_leaving(),
-            // Asked twice, it stops at once.
+            // A second stop request takes effect immediately.
             Event::Stop if self.stopping.is_some() => return Some(Ended::Stop),
             Event::Stop => self.say_goodbye(GOODBYE_MAX),
         }
         None
     }
 
-    /// Steps both machines until nothing is left to be told, then hands the log what it is to write.
+    /// Steps both state machines until their input queues are empty, then submits the log writes.
     fn turn(&mut self) {
         let now = self.clock.now();
         self.ask_again(now.mono);
@@ -335,7 +336,7 @@ impl Brain {
             if let Some(input) = self.to_manager.pop_front() {
                 let Some(seat) = &mut self.node.seat else { continue };
                 if matches!(input, manager::io::Input::PersistRefused { .. }) {
-                    // What the manager has proposed so far it now takes back.
+                    // The manager is about to roll back its proposals, so discard their writes.
                     self.writes.clear();
                     seat.log.write(Write::Resume);
                 }
@@ -363,7 +364,7 @@ impl Brain {
         self.keep_known(now.mono);
     }
 
-    /// Gives the worker what it runs without a record, before the assignments that name it.
+    /// Passes tasks found without a record to the worker before the assignments that name them.
     fn find_late(&mut self, now: Now, input: &worker::io::Input) {
         let worker::io::Input::Assignments(assignments) = input else { return };
         if self.node.worker.accepts(assignments) {
@@ -371,7 +372,7 @@ impl Brain {
         }
     }
 
-    /// What follows from what the manager holds now.
+    /// Reconciles the daemon with the manager's current state.
     fn look(&mut self, now: Now) {
         self.leave_old_epoch();
         let Some(seat) = &self.node.seat else { return };
@@ -437,7 +438,8 @@ impl Brain {
             }
             manager::io::Output::Broken { reason } => self.broken = Some(reason),
             manager::io::Output::Send { to, message } => self.node.links.raft(to, &message),
-            // Only a hint: who was added again replays its removal. The session says what counts.
+            // Not authoritative: a re-added manager replays its earlier removal. The session
+            // decides.
             manager::io::Output::Removed => log::debug!("this manager was removed once"),
         }
     }
@@ -472,7 +474,7 @@ impl Brain {
     }
 }
 
-/// Tells the API whether the node is in a swarm.
+/// Publishes the node's swarm state to the API.
 pub(super) fn publish(shared: &Arc<Shared>, state: SwarmState) {
     shared.note_leaderless(false);
     if state == SwarmState::Inactive {
@@ -484,12 +486,12 @@ pub(super) fn publish(shared: &Arc<Shared>, state: SwarmState) {
     }
 }
 
-/// Answers a caller; one that has gone away is no error.
+/// Sends a response. A caller that has disconnected is not an error.
 pub(super) fn reply<T>(answer: &SyncSender<Result<T, Failure>>, result: Result<T, Failure>) {
     if answer.try_send(result).is_err() {
         log::debug!("a caller went away before its answer");
     }
 }
 
-/// The brain's end of the channel, for the threads that tell it things.
+/// The channel on which other threads send events to the event loop.
 pub(super) type Events = Sender<Event>;

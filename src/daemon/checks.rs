@@ -1,4 +1,4 @@
-//! Health checks on this machine: what a task's check is, and one probe of it.
+//! Resolves a task's health check and runs its probes.
 
 use super::steps::Steps;
 use crate::base::chain;
@@ -11,13 +11,13 @@ use crate::logic::worker::io::{Probe, Probed};
 use crate::model::service::Health;
 use crate::model::task::Task;
 
-/// The check of a task whose container is made from `image`; without one what the service says alone.
+/// Merges the service's health check with that of `image`, if there is one.
 pub(super) fn check(task: &Task, image: Option<&ImageRecord>) -> Option<Check> {
     let image = image.and_then(|image| image.config.healthcheck.as_ref()).map(health);
     Check::resolve(task.spec.container.health.as_ref(), image.as_ref())
 }
 
-/// As a service would ask for it; zero is what was left open.
+/// Converts an image's health check to the service's form. Zero means unset.
 fn health(image: &Healthcheck) -> Health {
     let time = |nanos: u64| Some(Span::from_nanos(nanos)).filter(|span| *span > Span::ZERO);
     Health {

@@ -1,8 +1,8 @@
-//! Two machines with one certificate: a disk that was copied after its board had joined.
+//! Detects hosts that share one node certificate because a disk was cloned after joining.
 //!
-//! A node that calls from another address than the one of its session has moved, as a rule, and its old session
-//! is silent and soon over. So it takes the place of the old one at once. Only where an address that was left
-//! calls again are there several machines; the one that was there first has the session then.
+//! A node that connects from a new address has usually just moved, and its old session is about to
+//! time out, so the new session replaces it immediately. A clone is detected only when an earlier
+//! address connects again. The host at the first address then keeps the session.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,27 +10,28 @@ use std::net::IpAddr;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 
-/// So long it is remembered where a node was, after it has called from two addresses.
+/// How long a node's addresses are remembered after its last address conflict.
 const REMEMBERED: Span = Span::from_secs(60);
 
-/// Addresses of a node that are remembered.
+/// Maximum number of addresses remembered per node.
 const ADDRESSES_MAX: usize = 16;
 
-/// What is known of nodes that have changed their address in a session.
+/// The address history of nodes that changed address during a session.
 #[derive(Debug, Default)]
 pub(super) struct Copies(BTreeMap<NodeId, Seen>);
 
 #[derive(Debug)]
 struct Seen {
-    /// Where it was, in this order.
+    /// The node's addresses, oldest first.
     at: Vec<IpAddr>,
-    /// One of these was left and has called again.
+    /// Whether an earlier address has connected again, which indicates a clone.
     several: bool,
     last: Time,
 }
 
 impl Copies {
-    /// A node that has a session from `there` calls from `here`. True where that is a copy of it.
+    /// Records that a node with a session from `there` connects from `here`. Returns true if `here`
+    /// is a clone.
     pub(super) fn finds(&mut self, now: Time, node: NodeId, there: IpAddr, here: IpAddr) -> bool {
         self.0.retain(|_, seen| now.since(seen.last) < REMEMBERED);
         if there == here {
@@ -47,7 +48,7 @@ impl Copies {
     }
 }
 
-/// What its user is told.
+/// The error message for the user.
 pub(super) fn text(node: NodeId, there: IpAddr, here: IpAddr) -> String {
     format!(
         "two machines are node {node}, at {there} and at {here}: the disk of one is a copy of the other's, and \
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_moves_is_no_copy_and_who_comes_back_has_one() {
+    fn detects_a_clone_only_when_an_old_address_returns() {
         let mut copies = Copies::default();
         let node = NodeId::new(1);
         let ip = |last: u8| IpAddr::from([10, 0, 0, last]);
@@ -69,14 +70,14 @@ mod tests {
         };
         assert!(!finds(1, 1, 1), "the same machine again");
         assert!(!finds(2, 1, 2) && !finds(3, 2, 3), "it moves, and once more");
-        // The one at 3 is there, and two more come.
+        // The host at address 3 has the session, and two clones connect.
         assert!(!finds(100, 3, 4) && !finds(100, 4, 5));
         assert!(!finds(101, 5, 3), "who was there first gets its session back");
         for secs in 102..110 {
             assert!(finds(secs, 3, 4) && finds(secs, 3, 5), "the others are told so");
         }
         assert!(finds(111, 3, 6), "and one that is new");
-        // It is looked at anew after a while.
+        // The history expires.
         assert!(!finds(200, 3, 4));
     }
 }

@@ -1,5 +1,4 @@
-//! How a machine enters a swarm: it waits until it is told to make or to join one, and does what
-//! comes before the node begins.
+//! Waits for an `init` or `join` request and performs the setup needed before the node starts.
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -24,25 +23,25 @@ use crate::model::network::Subnet;
 use crate::model::node::Role;
 use crate::model::unlock_key::UnlockKey;
 
-/// Below every version that a store has.
+/// A version lower than any in the store.
 const FIRST: u64 = 1;
 
-/// How the node came to be, and who waits for it.
+/// How the node entered the swarm, with the pending response.
 pub(super) enum Entry {
-    /// It makes a swarm; told when that is durable.
+    /// The node created the swarm. The response is sent once that is persisted.
     Made {
         founding: Founding,
         certificate_life: Option<Span>,
-        /// What unlocks it, where it locks itself; its keys are sealed already.
+        /// With autolock: the vault, whose keys are already encrypted, and its unlock key.
         unlock: Option<(Vault, UnlockKey)>,
         answer: SyncSender<Result<NodeId, Failure>>,
     },
-    /// It has joined one as this role; told when it runs.
+    /// The node joined with this role. The response is sent once it is running.
     Joined { role: Role, answer: SyncSender<Result<Role, Failure>> },
 }
 
 impl Entry {
-    /// The node cannot begin.
+    /// Fails the request because the node cannot start.
     pub(super) fn refuse(self, failure: Failure) {
         match self {
             Self::Made { answer, .. } => reply(&answer, Err(failure)),
@@ -51,7 +50,8 @@ impl Entry {
     }
 }
 
-/// Refuses pools that have no room for the first networks beside what this machine reaches by itself.
+/// Rejects address pools that cannot fit the initial networks without overlapping the host's
+/// routes.
 fn check_pools(founding: &Founding, routes: &[Subnet]) -> Result<(), Failure> {
     let prefix = founding.subnet_prefix.unwrap_or(subnets::PREFIX);
     if founding.pools.is_empty() || subnets::first(&founding.pools, prefix, routes).is_some() {
@@ -67,7 +67,7 @@ fn check_pools(founding: &Founding, routes: &[Subnet]) -> Result<(), Failure> {
     )))
 }
 
-/// Waits until the machine has become a node; none when the daemon is to stop.
+/// Waits until this host has become a node. Returns `None` if the daemon is stopping.
 pub(super) async fn enter(host: &Arc<Host>, events: &Receiver<Event>) -> Option<(Identity, Entry)> {
     let mut attempt = None;
     loop {
@@ -88,22 +88,22 @@ pub(super) async fn enter(host: &Arc<Host>, events: &Receiver<Event>) -> Option<
                 match or(async { Some(host.join(&request, &mut attempt).await) }, stopped).await {
                     Some(Ok((made, role))) => return Some((made, Entry::Joined { role, answer })),
                     Some(Err(failure)) => reply(&answer, Err(failure)),
-                    // Nothing is written before the answer of a manager.
+                    // Safe to cancel: nothing is written before a manager responds.
                     None => {
                         reply(&answer, Err(Failure::Stopping));
                         return None;
                     }
                 }
             }
-            // Those two alone end that wait.
+            // `waiting::idle` returns only the two events above.
             _other => {}
         }
     }
 }
 
-/// The identity of a new swarm's first node, and its lock: no key of it is ever on the disk in plain. Until
-/// the store has the unlock key nobody knows it, and what is left of an init that was cut short then is
-/// removed with `leave --force`.
+/// Creates the identity of a new swarm's first node and, with autolock, its unlock key. With
+/// autolock no key is ever on disk in plaintext. The unlock key is not revealed until the store has
+/// it, so an `init` interrupted before then must be cleaned up with `leave --force`.
 fn make(
     host: &Host,
     request: &InitRequest,
@@ -117,7 +117,7 @@ fn make(
     let locked = key.map(|key| {
         let vault = match Vault::find(&host.data)? {
             Found::Open(vault) => vault,
-            // It was removed just now.
+            // Not expected: the vault was just removed.
             Found::Locked(_) => return Ok(None),
         };
         vault.turn(FIRST, Some(&key))?;

@@ -1,9 +1,9 @@
-//! Processes that users run in containers: the line between a user's connection and a process of this
-//! node, or the connection to the node that has it.
+//! Exec sessions: the channels between a user's connection and either a local process or the
+//! connection to the node that runs it.
 //!
-//! Both ends of a line are on loops; its queues are short, so who does not read slows down who
-//! writes. The user's end has three parts: dropping `input` ends the process's standard input,
-//! dropping `control` hangs the process up.
+//! Both ends are async, and the channels are short so that a slow reader applies backpressure. On
+//! the user's end, dropping `input` closes the process's standard input and dropping `control`
+//! hangs up the process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,32 +17,32 @@ use crate::host::runtime::Runtime;
 use crate::host::runtime::exec::{End, ExecError, Input, Output, Piece, Process, Terminal};
 use crate::model::peer::{AskedExec, ExecFailure, ExecWord};
 
-/// Words that wait in a line, each way.
+/// Channel capacity in each direction.
 const WORDS_MAX: usize = 2;
 
-/// Sizes of a terminal that wait; of more the newest are lost until the next.
+/// Capacity for control messages. When the channel is full, new resizes are dropped.
 const CONTROLS_MAX: usize = 8;
 
-/// After a process's end what it wrote is read until nothing more comes for this long: a terminal
-/// tells it a moment later, and what the process has left running may keep the streams open.
+/// After the process exits, output is drained until it has been idle this long. A terminal delivers
+/// output slightly late, and child processes may keep the streams open.
 const REST_WAIT: Duration = Duration::from_millis(50);
 
-/// The most that is read then, for what the process has left running may write for ever: more than
-/// pipes and terminals hold.
+/// Limit on the output drained after exit, since child processes may write forever. Exceeds the
+/// size of pipe and terminal buffers.
 const REST_BYTES_MAX: usize = 256 << 10;
 
-/// The user's end.
+/// The user's end of an exec session.
 #[derive(Debug)]
 pub struct ExecLine {
     /// Standard input.
     pub input: Sender<ExecWord>,
-    /// The size of the terminal, and the word to go on without the user.
+    /// Terminal resize and detach messages.
     pub control: Sender<ExecWord>,
-    /// What the process says; its last word says how it ended.
+    /// The process's output. The last message reports how it exited.
     pub said: Receiver<ExecWord>,
 }
 
-/// The other end.
+/// The process's end of an exec session.
 #[derive(Debug)]
 pub(super) struct ExecWork {
     pub(super) asked: AskedExec,
@@ -51,7 +51,7 @@ pub(super) struct ExecWork {
     pub(super) said: Sender<ExecWord>,
 }
 
-/// Both ends.
+/// Creates both ends of an exec session.
 pub(super) fn line(asked: AskedExec) -> (ExecLine, ExecWork) {
     let (input, inputs) = async_channel::bounded(WORDS_MAX);
     let (control, controls) = async_channel::bounded(CONTROLS_MAX);
@@ -60,7 +60,7 @@ pub(super) fn line(asked: AskedExec) -> (ExecLine, ExecWork) {
     (ExecLine { input, control, said }, work)
 }
 
-/// Runs a process on this node until it has ended, or its user is gone.
+/// Runs a process on this node until it exits or the user disconnects.
 pub(super) async fn run(runtime: Arc<Runtime>, work: ExecWork) {
     let ExecWork { asked, input, control, said } = work;
     let (task, detached) = (asked.task, asked.detached);
@@ -76,7 +76,7 @@ pub(super) async fn run(runtime: Arc<Runtime>, work: ExecWork) {
             return tell(&said, ExecWord::Failed(why)).await;
         }
     };
-    // Closed when the user has left: from then on nobody takes what the process says.
+    // Closed when the user detaches. Output is discarded from then on.
     let (left, leaves) = async_channel::bounded::<()>(1);
     if detached {
         end.keep();
@@ -87,7 +87,7 @@ pub(super) async fn run(runtime: Arc<Runtime>, work: ExecWork) {
     or(serve(output, &end, &said, &leaves), heard).await;
 }
 
-/// Passes on what the process says until it has ended.
+/// Forwards the process's output until it exits.
 async fn serve(mut output: Output, end: &End, said: &Sender<ExecWord>, left: &Receiver<()>) {
     let status = loop {
         let piece = async {
@@ -121,7 +121,7 @@ async fn pass(piece: Piece, said: &Sender<ExecWord>, left: &Receiver<()>) {
         Piece::Err(bytes) => ExecWord::Errors(bytes),
     };
     let gone = async {
-        // Nothing is ever sent: it ends when the other side is closed.
+        // Nothing is ever sent, so this waits for the channel to close.
         while left.recv().await.is_ok() {}
     };
     or(gone, tell(said, word)).await;
@@ -133,7 +133,7 @@ async fn tell(said: &Sender<ExecWord>, word: ExecWord) {
     }
 }
 
-/// Gives the process what the user types, for as long as it runs.
+/// Forwards the user's input to the process.
 async fn feed(stdin: Option<Input>, input: &Receiver<ExecWord>) {
     while let Ok(word) = input.recv().await {
         match (word, &stdin) {
@@ -146,7 +146,8 @@ async fn feed(stdin: Option<Input>, input: &Receiver<ExecWord>) {
     std::future::pending().await
 }
 
-/// Does what else the user says. Ends when the process is to be hung up: nobody is there any more.
+/// Handles control messages. Returns if the user disconnects without detaching, which hangs up the
+/// process.
 async fn obey(
     terminal: Option<Terminal>,
     end: &End,

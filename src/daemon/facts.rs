@@ -1,4 +1,4 @@
-//! What this machine is, read once at start.
+//! Collects information about the host for the node's description.
 
 use std::collections::BTreeSet;
 use std::fs::FileType;
@@ -21,10 +21,10 @@ use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{DEVICES_MAX, NodeDescription, Platform};
 use crate::model::volume::{NODE_VOLUMES_MAX, NodeVolume};
 
-/// How far below `/dev` devices are looked for: `/dev/bus/usb/001/002`.
+/// Search depth below `/dev`, enough for `/dev/bus/usb/001/002`.
 const DEVICE_DEPTH_MAX: usize = 4;
 
-/// Bytes of their paths that a node tells of: the leader refuses one that says too much of itself.
+/// Size limit for the reported device paths. The leader rejects oversized descriptions.
 const DEVICES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX / 2;
 
 /// The most bytes that volumes take in a description.
@@ -33,10 +33,10 @@ const VOLUMES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX * 3 / 8;
 /// The encoded size of a volume without its name: the name's length and a flag.
 const VOLUME_HEAD_BYTES: usize = 3;
 
-/// What a path takes in a message besides its letters.
+/// The encoding overhead of a path.
 const PATH_HEAD_BYTES: usize = 2;
 
-/// Reads what the node will say of itself.
+/// Reads the host information at startup.
 pub(super) fn read(options: &Options, runc: &str) -> Facts {
     let (kernel, hostname, machine) = match uname() {
         Ok(names) => (
@@ -60,7 +60,7 @@ pub(super) fn read(options: &Options, runc: &str) -> Facts {
             platform: platform(&machine),
             nano_cpus: u64::try_from(cpus).unwrap_or(1).saturating_mul(1_000_000_000),
             memory_bytes: memory,
-            // Checked when the daemon began.
+            // Already validated at startup.
             generic: options.generic().unwrap_or_default(),
             engine_labels,
             engine_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -112,16 +112,16 @@ fn bounded_volumes(mut volumes: Vec<NodeVolume>) -> Option<Vec<NodeVolume>> {
     fits.then_some(volumes)
 }
 
-/// Devices by their paths, and the folders that hold some.
+/// Paths of devices and of the directories that contain them.
 #[derive(Default)]
 struct Devices {
     found: BTreeSet<String>,
-    /// Other names for some, as in `/dev/serial/by-id`: left out first where there is no room for all.
+    /// Symlinks to devices, as in `/dev/serial/by-id`. Omitted first if the list is too long.
     links: BTreeSet<String>,
 }
 
-/// The devices below `root` and the folders that hold some, by path, as many as a node tells of. What
-/// cannot be read or whose path is no text is left out.
+/// Lists the devices below `root` and the directories that contain them, sorted and truncated to
+/// the reporting limits. Skips unreadable entries and non-UTF-8 paths.
 fn devices(root: &Path) -> Vec<String> {
     static SAID: Once = Once::new();
     let mut all = Devices::default();
@@ -139,7 +139,7 @@ fn devices(root: &Path) -> Vec<String> {
 }
 
 impl Devices {
-    /// Those that there is room for, by path, and the others.
+    /// Splits the paths into those that fit the limits, sorted, and the rest.
     fn bounded(self) -> (Vec<String>, Vec<String>) {
         let (mut kept, mut left) = (Vec::new(), Vec::new());
         let mut room = DEVICES_BYTES_MAX;
@@ -156,7 +156,7 @@ impl Devices {
         (kept, left)
     }
 
-    /// Whether there is a device in `folder` or below.
+    /// Collects the devices in `folder` and below. Returns whether it found any.
     fn walk(&mut self, folder: &Path, depth: usize) -> bool {
         let Ok(entries) = std::fs::read_dir(folder) else { return false };
         let mut any = false;
@@ -187,7 +187,7 @@ fn is_device(kind: FileType) -> bool {
     kind.is_char_device() || kind.is_block_device()
 }
 
-/// Docker's words for what `uname -m` says, the same that images are chosen by.
+/// Maps `uname -m` output to Docker's platform names, as used for image selection.
 #[must_use]
 pub fn platform(machine: &str) -> Platform {
     let images::Platform { os, architecture, variant } = images::Platform::of_kernel(machine);
@@ -213,7 +213,7 @@ mod tests {
     use crate::logic::manager::wire;
 
     #[test]
-    fn devices_and_the_folders_that_hold_some_are_told_in_order() {
+    fn devices_and_their_directories_are_listed_sorted() {
         let found = devices(Path::new("/dev"));
         assert!(found.contains(&"/dev/null".to_owned()), "{found:?}");
         assert!(!found.iter().any(|path| path.starts_with("/dev/pts")), "{found:?}");
@@ -225,15 +225,16 @@ mod tests {
         assert!(!Devices::default().walk(Path::new("/"), 1), "they are too deep");
     }
 
-    /// As `/dev/serial/by-id` has them: a stick has another number each time.
+    /// Models `/dev/serial/by-id`, which gives stable names to USB devices whose numbers change.
     #[test]
-    fn a_link_to_a_device_stands_for_it() {
+    fn symlinks_to_devices_are_listed() {
         let folder = std::env::temp_dir().join(format!("skep-links-{}", std::process::id()));
         std::fs::create_dir_all(folder.join("by-id")).unwrap();
         for (name, target) in [("stick", "/dev/null"), ("gone", "/dev/nothing"), ("etc", "/etc")] {
             std::os::unix::fs::symlink(target, folder.join("by-id").join(name)).unwrap();
         }
-        // As in `/dev/shm`, where anybody may put as many as they like.
+        // A world-writable directory like `/dev/shm`, where any user can create any number of
+        // links.
         let open = folder.join("open");
         std::fs::create_dir(&open).unwrap();
         std::os::unix::fs::symlink("/dev/null", open.join("stick")).unwrap();
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_left_out_first_where_there_is_no_room_for_all() {
+    fn symlinks_are_omitted_first_when_over_the_limit() {
         let found: BTreeSet<String> = (0..99).map(|n| format!("/dev/x/tty{n}")).collect();
         let links = (0..300).map(|n| format!("/dev/by-id/{n:0250}")).collect();
         let (kept, left) = Devices { found: found.clone(), links }.bounded();
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_have_dockers_names() {
+    fn platform_names_match_docker() {
         assert_eq!(platform("armv6l").variant, "v6");
         assert_eq!(platform("x86_64").arch, "amd64");
         assert_eq!(platform("riscv64").arch, "riscv64");

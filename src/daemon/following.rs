@@ -1,6 +1,8 @@
-//! This node as the leader sees it: its session, what it is told there, and what it is to be.
+//! The node's side of its session with the leader: received updates, role changes and shutdown
+//! notification.
 //!
-//! While this node's own manager leads, its worker is told directly and there is no session.
+//! While this node's manager is the leader there is no session, and the worker receives updates
+//! directly.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::SyncSender;
@@ -20,35 +22,36 @@ use crate::logic::worker::io::Input;
 use crate::model::node::{NodeDescription, NodeState, Role};
 use crate::model::peer::{MANAGERS_MAX, ManagerAddress, Message, Refusal, Told};
 
-/// The longest that a daemon whose machine goes down waits for another leader and for its goodbye to be
-/// said: what is not said costs the replacements ten seconds.
+/// How long the daemon waits at host shutdown to transfer leadership and notify the leader. Without
+/// the notification, replacement tasks start ten seconds later.
 const GOODBYE_DOWN_MAX: Span = Span::from_secs(4);
 
-/// After one session there is the next by then, if there is a leader.
+/// The time within which a lost session is normally replaced, if there is a leader.
 const SESSION_SOON: Span = Span::from_secs(1);
 
-/// This node's end of its session.
+/// The state of this node's session with the leader.
 #[derive(Debug, Default)]
 pub(super) struct Own {
     session: Option<(u64, Outbox)>,
     /// The manager at the other end of `session`.
     leader: Option<NodeId>,
-    /// What was heard before the first assignments in a session with a manager that this node did not know.
-    /// These prove that its epoch and term are not over: one that was given up does not know it, and calls.
+    /// Messages from a previously unknown manager, buffered until its first assignments prove that
+    /// its epoch and term are current. A manager left behind by `--force-new-cluster` does not know
+    /// that it is stale and still connects.
     early: Option<Vec<Early>>,
-    /// When the last one was lost.
+    /// When the last session was lost.
     lost: Option<Time>,
-    /// The session that ends because the daemon does.
+    /// The session that is closing because the daemon is stopping.
     ending: Option<u64>,
-    /// The leader was told that the daemon ends, or that the node leaves.
+    /// Whether the leader was notified that the daemon is stopping or the node is leaving.
     said_ending: bool,
-    /// Where managers are.
+    /// Known manager addresses.
     pub(super) managers: Vec<ManagerAddress>,
-    /// How the leader sees the nodes, as it told last.
+    /// The node states last sent by the leader.
     pub(super) states: BTreeMap<NodeId, NodeState>,
 }
 
-/// What is believed later.
+/// A session update that may be buffered before it is applied.
 #[derive(Debug)]
 enum Early {
     Leader(Time),
@@ -56,11 +59,10 @@ enum Early {
     Told(Told),
 }
 
-/// So much of that is kept; a leader says less.
+/// Maximum number of buffered updates. A real leader sends fewer before its assignments.
 const EARLY_MAX: usize = 64;
 
 impl Own {
-    /// Without a session.
     pub(super) fn new(managers: Vec<ManagerAddress>) -> Self {
         Self { managers, ..Self::default() }
     }
@@ -76,15 +78,16 @@ impl Own {
     }
 }
 
-/// While a manager catches up, its store tells who the managers were long ago: the one that leads is not among them.
-/// What this node was told when it joined, or in its session, is newer.
+/// Whether a manager list is outdated because it lacks the current leader. This happens to the
+/// store's list while a manager catches up; the list received at join or in the session is then
+/// newer.
 fn is_of_long_ago(managers: &[ManagerAddress], leader: Option<NodeId>) -> bool {
     leader.is_some_and(|leader| managers.iter().all(|it| it.node != leader))
 }
 
 impl Brain {
     pub(super) fn opened(&mut self, number: u64, leader: NodeId, outbox: Outbox) {
-        // A session that was begun just before this manager began to lead is of no use.
+        // Ignore a session that was opened just before this manager became the leader.
         if self.lead.is_none() && !self.own.said_ending {
             let is_known = self.own.managers.iter().any(|it| it.node == leader);
             self.own.session = Some((number, outbox));
@@ -115,7 +118,8 @@ impl Brain {
         }
     }
 
-    /// Believes it now, or later. Who tells more than is kept begins anew: nothing of it may be missing.
+    /// Applies or buffers an update. Resets the session if the buffer overflows, since no update
+    /// may be lost.
     fn hear(&mut self, said: Early) {
         let Some(held) = &mut self.own.early else { return self.believe(said) };
         if matches!(said, Early::Leader(_)) {
@@ -157,7 +161,8 @@ impl Brain {
         }
     }
 
-    /// A node is somewhere until it is removed. The proxy ends the streams of those that were.
+    /// A node's mesh record is deleted only when the node is removed. Marks such nodes as removed,
+    /// so that the proxy closes their streams.
     fn note_removed(&self, update: &Update) {
         let node = |key: &Key| if let Key::Node(node) = key { Some(*node) } else { None };
         let mut removed = update.gone.iter().filter_map(node).peekable();
@@ -181,8 +186,8 @@ impl Brain {
         self.own.ending = self.own.ending.filter(|ending| *ending != number);
     }
 
-    /// There is no session to be had. Of a node that was removed the tasks run elsewhere, and may not run
-    /// twice; what they have written and said stays until its user leaves.
+    /// Handles a rejected session. A removed node stops its tasks, because they now run elsewhere
+    /// and must not run twice. Their data and logs remain until the user runs `leave`.
     pub(super) fn refused_by_leader(&mut self, refusal: &Refusal) {
         if self.shared.note_refusal(Some(refusal.to_string())) && *refusal == Refusal::Removed {
             log::error!("{refusal}; its tasks are stopped");
@@ -190,7 +195,7 @@ impl Brain {
         }
     }
 
-    /// The worker has no session from here on.
+    /// Closes the session and notifies the worker.
     pub(super) fn end_own_session(&mut self) {
         if self.own.session.take().is_some() {
             self.own.lost = Some(self.clock.now().mono);
@@ -203,7 +208,7 @@ impl Brain {
         self.node.links.describe(description, self.own.session.as_ref().map(|(_, outbox)| outbox));
     }
 
-    /// Tells the leader.
+    /// Sends a status report to the leader.
     pub(super) fn report(&mut self, report: &Report) {
         let Some((_, outbox)) = &self.own.session else { return };
         let said = match wire::encode_report(report, outbox.level()) {
@@ -213,7 +218,7 @@ impl Brain {
                 false
             }
         };
-        // What is not told now is told at the start of the next one.
+        // An unsent report is resent at the start of the next session.
         if !said {
             self.end_own_session();
         }
@@ -241,7 +246,7 @@ impl Brain {
                 }
                 self.identify_proxy();
             }
-            // A manager has those of its store.
+            // A manager takes the keys from its store.
             Told::GossipKeys(_) if self.node.seat.is_some() => {}
             Told::GossipKeys(keys) => self.take_gossip_keys(keys),
             Told::Renew => self.node.links.renew(),
@@ -249,14 +254,14 @@ impl Brain {
         }
     }
 
-    /// Where managers are by the store, where that is news.
+    /// Returns the store's manager addresses if they have changed and are not outdated.
     pub(super) fn new_managers(&self) -> Option<Vec<ManagerAddress>> {
         let managers = self.managers().filter(|it| *it != self.own.managers)?;
         let leader = self.node.seat.as_ref()?.manager.raft().leader();
         (self.lead.is_some() || !is_of_long_ago(&managers, leader)).then_some(managers)
     }
 
-    /// Managers are at these addresses now.
+    /// Updates the known manager addresses.
     pub(super) fn note_managers(&mut self, managers: Vec<ManagerAddress>) {
         if self.own.managers == managers {
             return;
@@ -271,7 +276,7 @@ impl Brain {
         self.node.links.set_managers(&self.own.managers, self.node.seat.is_some());
     }
 
-    /// The certificate is another one: so may be what this node is.
+    /// Handles a renewed certificate, which may carry a new role.
     pub(super) fn renewed(&mut self, role: Role) {
         self.identify_proxy();
         match (role, self.node.seat.is_some()) {
@@ -281,9 +286,9 @@ impl Brain {
         }
     }
 
-    /// A manager of an epoch that is over holds a log that is nothing to those of the new one. Where
-    /// they want this node for one of them, by the word of a leader that its worker follows already,
-    /// it begins like any other: with an empty log.
+    /// Discards the Raft log of a manager whose epoch has ended, since it is meaningless in the new
+    /// epoch. If a new leader that the worker already follows lists this node as a manager, it
+    /// rejoins with an empty log.
     pub(super) fn leave_old_epoch(&mut self) {
         let Some(seat) = &self.node.seat else { return };
         let raft = seat.manager.raft();
@@ -295,7 +300,8 @@ impl Brain {
         }
     }
 
-    /// This node becomes a manager, with an empty log: the leader tells it all.
+    /// Promotes this node to manager. It starts with an empty log and receives the state from the
+    /// leader.
     fn take_seat(&mut self) {
         match self.host.new_seat(&self.identity, &self.shared, &self.lock.vault) {
             Ok(seat) => self.node.seat = Some(seat),
@@ -309,7 +315,7 @@ impl Brain {
         self.tell_api();
     }
 
-    /// This node is a manager no more: its manager ends, and its log goes.
+    /// Demotes this node: stops the manager and deletes its log.
     fn give_up_seat(&mut self) {
         let Some(seat) = self.node.seat.take() else { return };
         if self.lead.is_some() {
@@ -319,7 +325,7 @@ impl Brain {
         self.to_manager.clear();
         seat.log.finish();
         if let Err(err) = self.host.empty_log() {
-            // It is emptied before another one is begun, too.
+            // Not fatal: the log is also cleared before the next promotion.
             log::warn!("{}", chain::text(&err));
         }
         self.give_up_lock();
@@ -339,7 +345,7 @@ impl Brain {
         publish(&self.shared, SwarmState::Active { node, cluster, manager });
     }
 
-    /// The machine goes down: what is said is said first, then what runs is stopped.
+    /// Handles host shutdown: notifies the leader first, then stops the containers.
     pub(super) fn go_down(&mut self, answer: SyncSender<Result<(), Failure>>) {
         if self.stopping.is_some() {
             return reply(&answer, Err(Failure::Stopping));
@@ -350,21 +356,22 @@ impl Brain {
         self.say_goodbye(GOODBYE_DOWN_MAX);
     }
 
-    /// The daemon is to stop when it has said goodbye, or after `max`.
+    /// Starts a graceful shutdown that completes once the leader is notified, or after `max`.
     pub(super) fn say_goodbye(&mut self, max: Span) {
         self.stopping = Some((self.clock.now().mono + max, self.lead.is_some()));
         self.to_manager.push_back(crate::logic::manager::io::Input::Stopping);
     }
 
-    /// Until when a node that goes for good or for long still waits for a session to say so in.
+    /// How long a node that is leaving or shutting down waits for a new session in which to notify
+    /// the leader.
     pub(super) fn next_session_by(&self) -> Option<Time> {
         let lost = self.own.lost.filter(|_| self.goes_down || self.leaves)?;
         Some(lost + SESSION_SOON).filter(|by| self.clock.now().mono < *by)
     }
 
-    /// Whether everything is said that is to be said before the daemon stops: the leadership is
-    /// handed over, and the leader knows that this node comes back, goes down, or leaves. `led`: this
-    /// manager led when the stop began.
+    /// Advances the graceful shutdown. Returns true once leadership is transferred and the leader
+    /// knows that this node is restarting, shutting down or leaving. `led` is whether this manager
+    /// was the leader when shutdown started.
     pub(super) fn has_said_goodbye(&mut self, led: bool) -> bool {
         if self.lead.is_some() {
             return self.is_alone();
@@ -373,8 +380,8 @@ impl Brain {
             return self.own.ending.is_none();
         }
         let Some((number, outbox)) = self.own.session.take() else {
-            // Who led until now waits for its session with the next leader, and who goes for good or for long, for
-            // the next one after that which it has just lost.
+            // A former leader waits for a session with the next leader. A node that is leaving or
+            // shutting down waits briefly to replace a session that it just lost.
             return !led && self.next_session_by().is_none();
         };
         self.node.links.part();
@@ -382,7 +389,7 @@ impl Brain {
         if outbox.push(&word) {
             self.own.ending = Some(number);
         }
-        // Without its outbox the session ends when all is said.
+        // Dropping the outbox closes the session after the queued messages are sent.
         self.own.said_ending = true;
         self.to_worker.push_back(Input::SessionLost);
         self.own.ending.is_none()
@@ -394,7 +401,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn managers_of_long_ago_do_not_take_the_place_of_those_of_now() {
+    fn manager_list_without_the_leader_is_outdated() {
         let address = |id| ManagerAddress { node: NodeId::new(id), address: String::new() };
         let stored = [address(1), address(2)];
         assert!(is_of_long_ago(&stored, Some(NodeId::new(3))));

@@ -1,9 +1,9 @@
-//! The machine goes down: its tasks leave the mesh, then their containers get their stop signal and
-//! their grace, all within [`DOWN_MAX`].
+//! Host shutdown: removes this node's tasks from the mesh, then stops their containers with their
+//! stop signal and grace period, all within [`DOWN_MAX`].
 //!
-//! It comes after the leader was told, which holds the node for Down by then and has begun to
-//! replace its tasks. Nothing is reported, and a mark by each task says that its end does not count: to whoever
-//! starts the daemon again it is as after a power cut, but that the containers could end as they like to.
+//! This runs after the leader has been notified, has marked the node Down and has started replacing
+//! its tasks. No status is reported, and each task is marked so that its exit is ignored. To the
+//! next daemon it looks like a power loss, except that the containers exited cleanly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,30 +23,30 @@ use crate::base::chain;
 use crate::base::id::TaskId;
 use crate::host::runtime::{ExitEvent, FoundState, RuntimeError};
 
-/// The longest that all of it may take; systemd waits longer (`TimeoutStopSec` of the unit).
+/// Timeout for the whole shutdown. Shorter than the systemd unit's `TimeoutStopSec`.
 const DOWN_MAX: Duration = Duration::from_secs(50);
 
-/// The longest that the proxy may take to let go of its ports.
+/// Timeout for the proxy to release its ports.
 const LEAVE_MESH_MAX: Duration = Duration::from_secs(3);
 
-/// The grace of a container whose spec has none (Docker's).
+/// Docker's default stop grace period.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// Between two looks at what runs, where no end is heard of.
+/// Poll interval for container state when no exit event arrives.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Above every table that the worker has made.
+/// Higher than the generation of any routing table from the worker.
 const LAST_GENERATION: u64 = u64::MAX;
 
-/// How far a container is.
+/// The stop progress of one container.
 struct Stopping {
-    /// It is killed then.
+    /// When the grace period expires.
     kill_at: Instant,
     killed: bool,
 }
 
 impl Host {
-    /// Ends what runs here, then tells who asked for it.
+    /// Stops all tasks on this node, then responds to the shutdown request.
     pub(super) async fn stop_what_runs(
         &self,
         acts: &mut Acts,
@@ -69,7 +69,7 @@ impl Host {
             log::warn!("the proxy does not let go of its ports");
         })
         .await;
-        // Who asks for something hears that the daemon is stopping: its answer is dropped.
+        // Drop incoming requests. Their callers see that the daemon is stopping.
         let refuse = async { while events.recv().await.is_ok() {} };
         let stopped = self.stop_all(end);
         or(stopped, async {
@@ -82,7 +82,7 @@ impl Host {
         }
     }
 
-    /// Stops all containers, or kills those that are left at the end.
+    /// Stops all containers, killing those that exceed their grace period. Gives up at `end`.
     async fn stop_all(&self, end: Instant) {
         let exits = self.runtime.events();
         let mut all: BTreeMap<TaskId, Stopping> = BTreeMap::new();
@@ -109,7 +109,7 @@ impl Host {
                     }
                     continue;
                 }
-                // Killed in time to be gone before the end.
+                // Kill early enough for the container to be gone before `end`.
                 let kill_at = (now + self.grace(task)).min(end - LEAVE_MESH_MAX);
                 all.insert(task, Stopping { kill_at, killed: false });
                 self.signal(task, super::handle::Runtime::go_down);
@@ -130,7 +130,8 @@ impl Host {
         }
     }
 
-    /// On a thread of the pool: a shim that does not answer holds up nobody else.
+    /// Signals a container on the thread pool, so that an unresponsive shim does not block the
+    /// others.
     fn signal<T>(
         &self,
         task: TaskId,
@@ -153,7 +154,7 @@ const fn is_running(state: &FoundState) -> bool {
     }
 }
 
-/// Until a container ended, the next one is to be killed, or a while has passed.
+/// Waits for a container exit, the next kill deadline or the poll interval.
 async fn wait(exits: &Receiver<ExitEvent>, kill_at: Option<Instant>) {
     let look = Instant::now() + LOOK_EVERY;
     let until = kill_at.map_or(look, |at| at.min(look));

@@ -1,11 +1,13 @@
-//! Gossip as the brain uses it: who is heard, and hints of where managers are and who leads.
+//! The event loop's use of gossip: node liveness, and hints about manager addresses and the current
+//! leader.
 //!
-//! It runs where there are other nodes and a key. A manager has the keys from the store, a worker from
-//! its join and its sessions; they are kept, so that a node finds managers that have other addresses
-//! when it starts. What gossip says is proved by nobody: an address is tried, and the certificate of
-//! who answers decides; a node that is heard is not Down, and no task moves by gossip alone.
+//! Gossip runs when there are other nodes and a key. Managers read the keys from the store; workers
+//! receive them at join and in their sessions. The keys are persisted so that a restarted node can
+//! find managers whose addresses changed. Gossip data is only a hint: an address is verified by the
+//! certificate of the peer that answers. A node that is alive in gossip is not Down, and gossip
+//! alone never moves a task.
 //!
-//! **Invariant:** nothing here waits but for the thread that ends.
+//! **Invariant:** nothing here blocks, except to join the gossip thread when it stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -27,49 +29,49 @@ use crate::host::address;
 use crate::host::gossip::{Config, Gossip, Key, Keys, Member, Nodes};
 use crate::logic::manager::io::Command;
 
-/// The port of gossip, on every node.
+/// The gossip port, the same on every node.
 const PORT: u16 = 7946;
 
-/// Before a start of gossip that failed is tried again.
+/// Delay before retrying a failed start.
 const RETRY: Span = Span::from_secs(30);
 
-/// So long a key that sealed before still opens: until all nodes have heard of the next one.
+/// How long the previous key still decrypts, so that all nodes can learn the new one.
 const OLD_KEY: Span = Span::from_secs(60);
 
-/// Keys that are told at once: the one that seals, and the next.
+/// Maximum number of keys in an update: the primary key and the next one.
 const KEYS_MAX: usize = 2;
 
-/// Nodes whose addresses are kept: any of them can tell where the others are.
+/// Maximum number of persisted peer addresses. Any one peer is enough to find the others.
 const PEERS_MAX: usize = 16;
 
-/// Value: `address:port` where the node takes calls.
+/// Gossip entry: the `address:port` on which the node accepts connections.
 const AT: &str = "at";
 
-/// Value: the term that the node leads in.
+/// Gossip entry: the term in which the node is the leader.
 const LEADER: &str = "leader";
 
-/// Value: the number of the newest key that the node opens with.
+/// Gossip entry: the id of the newest key that the node can decrypt with.
 const KEY: &str = "key";
 
-/// What a node keeps of gossip, to find the others when it starts.
+/// The persisted gossip state, used to find peers after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Kept {
-    /// The keys that it was told last, the one that seals first.
+    /// The most recently received keys, primary first.
     pub(super) keys: Vec<[u8; 32]>,
-    /// Where others were heard last; at most [`PEERS_MAX`]. A manager has its store.
+    /// Last known peer addresses, at most [`PEERS_MAX`]. Managers use their store instead.
     pub(super) peers: BTreeMap<NodeId, SocketAddr>,
 }
 
-/// Gossip of this node.
+/// This node's gossip state.
 #[derive(Debug, Default)]
 pub(super) struct Gossiping {
     gossip: Option<Gossip>,
-    /// Where this node is reached, as far as it can tell.
+    /// This node's best guess at its own reachable address.
     address: Option<SocketAddr>,
-    /// What others are told of that.
+    /// The gossip address advertised to peers.
     told: Option<SocketAddr>,
     kept: Kept,
-    /// The one that sealed before, and how long it opens.
+    /// The previous primary key and when it expires.
     before: Option<([u8; 32], Time)>,
     retry_at: Option<Time>,
     pub(super) names: Names,
@@ -77,18 +79,18 @@ pub(super) struct Gossiping {
 }
 
 impl Gossiping {
-    /// When to look although nothing is heard.
+    /// The earliest timer deadline.
     pub(super) fn deadline(&self) -> Option<Time> {
         let before = self.before.map(|(_, until)| until);
         [self.retry_at, before, self.names.at, self.memory.at].into_iter().flatten().min()
     }
 
-    /// Gets one message for any number of changes.
+    /// A channel of coalesced change notifications.
     pub(super) fn changes(&self) -> Option<async_channel::Receiver<()>> {
         self.gossip.as_ref().map(Gossip::changes)
     }
 
-    /// When each node was heard last. A node that is not named has not been, or not for long.
+    /// When each node was last seen. Omits nodes that were never seen, or not for a long time.
     pub(super) fn heard(&self) -> BTreeMap<NodeId, Time> {
         let Some(gossip) = &self.gossip else { return BTreeMap::new() };
         let members = gossip.members();
@@ -96,14 +98,14 @@ impl Gossiping {
         heard.collect()
     }
 
-    /// The nodes that are heard.
+    /// The nodes that gossip considers alive.
     pub(super) fn alive(&self) -> BTreeSet<NodeId> {
         let Some(gossip) = &self.gossip else { return BTreeSet::new() };
         let members = gossip.members();
         members.iter().filter(|it| it.alive).filter_map(|it| it.node.parse().ok()).collect()
     }
 
-    /// The nodes that say that they open with this key.
+    /// The nodes that advertise this key as their newest.
     pub(super) fn knowing(&self, key: &[u8; 32]) -> BTreeSet<NodeId> {
         let Some(gossip) = &self.gossip else { return BTreeSet::new() };
         let number = number(key);
@@ -112,12 +114,12 @@ impl Gossiping {
         known.filter_map(|it| it.node.parse().ok()).collect()
     }
 
-    /// Where a node that is heard says that it takes calls.
+    /// The address advertised by a live node.
     pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
         self.values(AT).into_iter().find_map(|(id, at)| (id == node).then_some(at))
     }
 
-    /// What each node that is heard says under this key, as far as it can be read.
+    /// Each live node's value for `key`. Skips values that do not parse.
     pub(super) fn values<T: FromStr>(&self, key: &str) -> Vec<(NodeId, T)> {
         let Some(gossip) = &self.gossip else { return Vec::new() };
         let members = gossip.members();
@@ -151,7 +153,7 @@ fn number(key: &[u8; 32]) -> String {
 }
 
 impl Brain {
-    /// What was kept of the swarm is in use from now on.
+    /// Loads the persisted gossip state.
     pub(super) fn begin_gossip(&mut self) {
         match papers::read_gossip(&self.host.data) {
             Ok(kept) => self.gossip.kept = kept,
@@ -160,7 +162,7 @@ impl Brain {
         self.look_at_addresses();
     }
 
-    /// Gossip has these keys, the one to seal with first.
+    /// Installs and persists new gossip keys, primary first.
     pub(super) fn take_gossip_keys(&mut self, keys: Vec<[u8; 32]>) {
         if self.gossip.kept.keys == keys {
             return;
@@ -185,7 +187,7 @@ impl Brain {
         self.gossip.set(KEY, self.gossip.kept.keys.last().map(number));
     }
 
-    /// Starts and ends gossip, and what is due in it.
+    /// Starts or stops gossip as needed and runs its timers.
     pub(super) fn look_at_gossip(&mut self, now: Time) {
         if self.gossip.before.is_some_and(|(_, until)| until <= now) {
             self.gossip.before = None;
@@ -245,13 +247,14 @@ impl Brain {
         }
     }
 
-    /// This manager leads, or does not any more.
+    /// Advertises whether this manager is the leader.
     pub(super) fn tell_gossip_who_leads(&self) {
         let seat = self.node.seat.as_ref().filter(|_| self.lead.is_some());
         self.gossip.set(LEADER, seat.map(|seat| seat.manager.raft().term().to_string()));
     }
 
-    /// Which nodes there are and where: managers know all, a worker knows managers.
+    /// Updates the admitted nodes and the addresses to contact. Managers know all nodes; workers
+    /// admit any.
     pub(super) fn tell_gossip_of_nodes(&self) {
         let Some(gossip) = &self.gossip.gossip else { return };
         if let Some(seat) = &self.node.seat {
@@ -263,7 +266,7 @@ impl Brain {
         gossip.call(self.hosts().map(|ip| SocketAddr::new(ip, PORT)).collect());
     }
 
-    /// Where other nodes were reached last.
+    /// The last known addresses of other nodes.
     fn hosts(&self) -> impl Iterator<Item = IpAddr> {
         let me = self.node.id;
         let managers = self.own.managers.iter().filter(move |it| it.node != me);
@@ -279,7 +282,7 @@ impl Brain {
         all.into_iter()
     }
 
-    /// What gossip tells has changed.
+    /// Handles a change in gossip state.
     pub(super) fn gossip_changed(&mut self) {
         let Some(gossip) = &self.gossip.gossip else { return };
         let members = gossip.members();
@@ -303,13 +306,13 @@ impl Brain {
         }
     }
 
-    /// Writes where others are when that is news.
+    /// Persists the peer addresses if they have changed.
     fn keep_peers(&mut self, members: &[Member]) {
         let mut peers = self.gossip.kept.peers.clone();
         for member in members.iter().filter(|it| it.alive) {
             let Ok(node) = member.node.parse() else { continue };
             if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
-                // Those that are not there any more make room.
+                // Evict peers that are no longer members.
                 peers.retain(|id, _| members.iter().any(|it| it.node == id.to_string()));
             }
             if peers.len() < PEERS_MAX || peers.contains_key(&node) {
@@ -322,8 +325,9 @@ impl Brain {
         }
     }
 
-    /// Where this node is reached: what it was told to advertise, as long as that is an address of
-    /// this machine (or a router's, that never was); else the one that speaks with the others.
+    /// Determines this node's address. Uses the advertise address while it belongs to this host, or
+    /// if it never did (a router's). Otherwise uses the source address of the route to the other
+    /// nodes.
     pub(super) fn look_at_addresses(&mut self) {
         let advertise = &self.identity.advertise;
         let port = advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -333,7 +337,7 @@ impl Brain {
         let stored = store.and_then(|it| it.node(self.node.id)?.address.parse().ok());
         let good = named.filter(|ip| self.identity.foreign || address::is_own(*ip));
         let good = good.or_else(|| stored.filter(|ip| named.is_none() && address::is_own(*ip)));
-        // A machine that begins without a network is at loopback until it has one.
+        // A node initialized without a network uses loopback until it has one.
         let begun = named.is_none() && good.is_some_and(|ip| ip.is_loopback());
         let seen = match good {
             Some(_) if begun => address::settled(),
@@ -343,7 +347,7 @@ impl Brain {
         let Some(ip) = seen.or(good) else { return };
         let address = SocketAddr::new(ip, port);
         if begun && !ip.is_loopback() {
-            // From now on as if it had been told.
+            // Persist it as if the user had configured it.
             self.identity.advertise = address.to_string();
             if let Err(err) = self.identity.write(self.host.data.path()) {
                 log::error!("cannot keep the address {address}: {}", chain::text(&err));
@@ -362,7 +366,7 @@ impl Brain {
         self.place_self();
     }
 
-    /// A leader has no session with itself that tells its address.
+    /// Writes the leader's own address to the store, since it has no session that would report it.
     pub(super) fn place_self(&mut self) {
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         let Some(address) = self.gossip.address.filter(|_| !lead.placing) else { return };

@@ -1,8 +1,8 @@
-//! What the API may ask of the daemon: the only door between the two.
+//! The API server's only interface to the daemon.
 //!
-//! Every call blocks its caller (an API thread, of which there is a bounded number) until the
-//! brain answered or the deadline passed. The channel to the brain is bounded; a full one is
-//! waited for within the same deadline.
+//! Requests block the calling API thread, of which there is a bounded number, until the event loop
+//! responds or a timeout expires. The channel to the event loop is bounded; a request fails as busy
+//! when it is full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -36,22 +36,23 @@ use crate::model::peer::{AskedExec, AskedLogs};
 use crate::model::task::Task;
 use crate::model::unlock_key::UnlockKey;
 
-/// Longest time that a command may take before its caller is told that it did not finish.
+/// Timeout for a command.
 pub(super) const COMMAND_SECS_MAX: u64 = 30;
 
-/// Longest time that leaving may take: what runs here is stopped and removed first. The command line waits longer.
+/// Timeout for `leave`, which first stops and removes this node's tasks. The CLI's timeout is
+/// longer.
 const LEAVE_SECS_MAX: u64 = 240;
 
-/// Longest time that a machine's going down may take.
+/// Timeout for host shutdown.
 const DOWN_SECS_MAX: u64 = 60;
 
-/// The daemon as the API sees it. Cheap to clone.
+/// The API's handle to the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Handle {
     shared: Arc<Shared>,
 }
 
-/// What does not change while the daemon runs, and the swarm state, which does.
+/// State shared between the event loop and the API threads.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) brain: Sender<Event>,
@@ -62,9 +63,9 @@ pub(super) struct Shared {
     pub(super) data: DataRoot,
     pub(super) net: Arc<Net>,
     pub(super) plane: DataplaneConfig,
-    /// Published ports that this node cannot have.
+    /// Published ports that this node cannot bind.
     pub(super) refused: RwLock<Vec<RefusedPort>>,
-    /// Why the leader wants no session with this node.
+    /// Why the leader rejects this node's session.
     pub(super) refusal: RwLock<Option<String>>,
     /// Since when this node's manager has known no leader.
     pub(super) leaderless_since: RwLock<Option<Instant>>,
@@ -84,7 +85,7 @@ impl Shared {
         *since = leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    /// What the proxy said of its newest table.
+    /// Records the ports that the proxy rejected in its latest routing table.
     pub(super) fn note_refused(&self, refused: &[RefusedPort]) {
         let mut known = self.refused.write().unwrap_or_else(PoisonError::into_inner);
         if *known != refused {
@@ -92,7 +93,7 @@ impl Shared {
         }
     }
 
-    /// Why there is no session, or that there is one. True where that is news.
+    /// Records or clears the reason why the session was rejected. Returns true if it changed.
     pub(super) fn note_refusal(&self, refusal: Option<String>) -> bool {
         let mut known = self.refusal.write().unwrap_or_else(PoisonError::into_inner);
         let is_news = *known != refusal;
@@ -101,28 +102,28 @@ impl Shared {
     }
 }
 
-/// What the brain's loop is told by the rest of the process.
+/// An input to the event loop from the rest of the process.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A command and where its answer goes.
+    /// A manager command and its response channel.
     Command { command: Command, answer: SyncSender<Result<Reply, Failure>> },
     /// List this node's tasks.
     LocalTasks { answer: SyncSender<Result<Vec<Arc<Task>>, Failure>> },
-    /// Make a cluster of this one node.
+    /// Create a single-node cluster.
     Init { request: InitRequest, answer: SyncSender<Result<NodeId, Failure>> },
-    /// Become a node of a cluster.
+    /// Join a cluster.
     Join { request: JoinRequest, answer: SyncSender<Result<Role, Failure>> },
-    /// Tell what a machine needs to join, and what certificates hang on.
+    /// Get the join tokens and the root CA.
     Tokens { answer: SyncSender<Result<Tokens, Failure>> },
-    /// Change that.
+    /// Change the join tokens or the CA.
     ChangeTrust { change: TrustChange, answer: SyncSender<Result<Reply, Failure>> },
-    /// Tell the key that unlocks managers; none where they lock themselves not.
+    /// Get the unlock key, or `None` if autolock is off.
     UnlockKey { answer: SyncSender<Result<Option<UnlockKey>, Failure>> },
-    /// Change that.
+    /// Change autolock or rotate the unlock key.
     ChangeLock { change: LockChange, answer: SyncSender<Result<Reply, Failure>> },
     /// Unlock this manager.
     Unlock { key: UnlockKey, answer: SyncSender<Result<(), Failure>> },
-    /// Forget the cluster and everything of it.
+    /// Leave the cluster and remove its state.
     Leave { force: bool, answer: SyncSender<Result<(), Failure>> },
     /// Ask a node for logs.
     Logs { node: NodeId, asked: AskedLogs, said: Sender<Said> },
@@ -132,60 +133,54 @@ pub(super) enum Event {
     Exec { node: NodeId, work: Box<ExecWork> },
     /// Ask a manager which volumes of this worker services refer to.
     Volumes(VolumeQuery),
-    /// The machine goes down: say so, and stop what runs.
+    /// The host is shutting down: notify the leader and stop the containers.
     GoDown { answer: SyncSender<Result<(), Failure>> },
-    /// Every write through this one is durable.
+    /// All writes up to and including this ticket are durable.
     Persisted { ticket: Ticket },
-    /// No write from this one on reached the log.
+    /// This write and all later ones did not reach the log.
     PersistRefused { ticket: Ticket, reason: String },
     /// A snapshot through this index is durable.
     SnapshotSaved { index: u64 },
-    /// It is not.
+    /// Saving the snapshot failed.
     SnapshotRefused { index: u64 },
-    /// An action of a task ended.
+    /// A task action finished.
     Acted { task: TaskId, outcome: Outcome },
-    /// An action cannot be done before this image is here.
+    /// An action needs an image that must be pulled first.
     Absent { image: Absent, task: TaskId, work: Work },
-    /// A pull for tasks ended: what keeps the image, or what becomes of the tasks.
+    /// A pull finished, with a lease on the image or the outcome for the waiting tasks.
     Pulled { image: Absent, pulled: Result<Arc<Lease>, Outcome> },
     /// A file system that tasks wait for has been mounted.
     Mounted { point: String },
-    /// A probe of a task's health check ended.
+    /// A health check probe finished.
     Probed { task: TaskId, probed: Probed },
-    /// A container ended.
+    /// A container exited.
     Exited { task: TaskId, exit: Exit },
-    /// The proxy took a table.
+    /// The proxy applied a routing table.
     RoutesApplied { generation: u64, refused: Vec<RefusedPort> },
-    /// Something was heard from another node.
+    /// An event from a connection to another node.
     Link(Heard),
-    /// What gossip tells has changed.
+    /// The gossip state changed.
     Gossip,
-    /// The daemon is to stop.
+    /// Stop the daemon.
     Stop,
 }
 
 /// Whether this node is in a swarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SwarmState {
-    /// In none.
     Inactive,
-    /// In one.
     Active {
-        /// This node.
         node: NodeId,
-        /// Its cluster.
         cluster: ClusterId,
-        /// It is a manager.
         manager: bool,
     },
-    /// In one, as a manager that waits for its unlock key.
+    /// A manager that is waiting for its unlock key.
     Locked,
 }
 
-/// Facts about this machine and this daemon.
+/// Static information about the host and the daemon.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// What the node says of itself.
     pub description: NodeDescription,
     /// Kernel release.
     pub kernel: String,
@@ -197,23 +192,20 @@ pub struct Facts {
     pub runc: String,
     /// `1` or `2`.
     pub cgroup_version: String,
-    /// Data root.
     pub data_root: String,
 }
 
-/// Lines of the logs of one node's tasks.
+/// A stream of task logs from one node.
 #[derive(Debug)]
 pub enum Lines {
-    /// This one's.
     Local(LocalLogs),
-    /// Another one's.
     Remote(RemoteLogs),
 }
 
-/// Why a call did not give what was asked for. `Display` is for the user.
+/// Why a request failed. `Display` gives the user-facing message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The manager refused.
+    /// The manager rejected the command.
     #[error(transparent)]
     Refused(CommandError),
     /// Docker's text for a cluster without a leader, then the missing managers and the remedy; 503.
@@ -234,13 +226,13 @@ pub enum Failure {
         "You are attempting to leave the swarm on a node that is participating as a manager. {0}The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`. Use `--force` to suppress this message."
     )]
     Manager(String),
-    /// Nobody lets this node join now; another try may do better; 503.
+    /// The join failed, but a retry may succeed; 503.
     #[error("{0}")]
     Join(String),
-    /// It may not join with this token, or not there, however often it tries; 400.
+    /// The join was rejected permanently, for example for a wrong token; 400.
     #[error("{0}")]
     JoinRefused(String),
-    /// It joins just now; 503.
+    /// A join is in progress; 503.
     #[error("This node joins a swarm just now: wait for that, or stop the daemon to give it up")]
     Joining,
     /// Docker's text for a second `init`; 503.
@@ -256,7 +248,7 @@ pub enum Failure {
         "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message. "
     )]
     LastManager,
-    /// Docker's text for what needs the store of a locked manager; 503.
+    /// Docker's text for a request that needs a locked manager's store; 503.
     #[error(
         "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"skep unlock\" to unlock it."
     )]
@@ -269,16 +261,16 @@ pub enum Failure {
     /// Docker's text for `unlock` of a manager that is not locked; 409.
     #[error("swarm is not locked")]
     NotLocked,
-    /// Docker's text for `unlock` with another key; 401.
+    /// Docker's text for `unlock` with the wrong key; 401.
     #[error("swarm could not be unlocked: invalid key provided")]
     WrongKey,
-    /// What was given cannot be used; 400.
+    /// Invalid input; 400.
     #[error("{0}")]
     Invalid(String),
-    /// The host did not do it; 500.
+    /// An operation on the host failed; 500.
     #[error("{0}")]
     Host(String),
-    /// No answer within the deadline; 504. It may still take effect.
+    /// The request timed out but may still take effect; 504.
     #[error("the daemon did not answer in time; the request may still take effect")]
     Late,
     /// The daemon is stopping; 503.
@@ -291,7 +283,7 @@ impl Handle {
         Self { shared }
     }
 
-    /// Asks the manager.
+    /// Sends a command to the manager.
     ///
     /// # Errors
     /// [`Failure::Refused`] with the manager's reason, [`Failure::NoSwarm`], [`Failure::Late`] or
@@ -300,7 +292,7 @@ impl Handle {
         self.ask(|answer| Event::Command { command, answer })
     }
 
-    /// The cluster's objects as of now.
+    /// Returns a snapshot of the cluster's objects.
     ///
     /// # Errors
     /// As [`command`](Self::command).
@@ -337,25 +329,25 @@ impl Handle {
         }
     }
 
-    /// Makes a cluster of this one node.
+    /// Creates a single-node cluster.
     ///
     /// # Errors
-    /// [`Failure::AlreadySwarm`], [`Failure::Invalid`] for an address that cannot be used, or what
-    /// the host said.
+    /// [`Failure::AlreadySwarm`], [`Failure::Invalid`] for an unusable address, or
+    /// [`Failure::Host`].
     pub fn init(&self, request: InitRequest) -> Result<NodeId, Failure> {
         self.ask(|answer| Event::Init { request, answer })
     }
 
-    /// Becomes a node of a cluster; as what, its token says.
+    /// Joins a cluster and returns the role that the token grants.
     ///
     /// # Errors
-    /// [`Failure::AlreadySwarm`], [`Failure::Invalid`] for what cannot be used, [`Failure::Join`]
-    /// when the managers named do not answer or refuse. Nothing is left behind then.
+    /// [`Failure::AlreadySwarm`], [`Failure::Invalid`] for invalid input, or [`Failure::Join`] if
+    /// the managers are unreachable or reject the request. A failed join leaves no state behind.
     pub fn join(&self, request: JoinRequest) -> Result<Role, Failure> {
         self.ask(|answer| Event::Join { request, answer })
     }
 
-    /// What machines need to join.
+    /// Returns the join tokens and the root CA.
     ///
     /// # Errors
     /// [`Failure::NoSwarm`] or [`Failure::NotManager`].
@@ -363,16 +355,16 @@ impl Handle {
         self.ask(|answer| Event::Tokens { answer })
     }
 
-    /// Changes the cluster's trust.
+    /// Changes the cluster's join tokens or CA.
     ///
     /// # Errors
-    /// As [`tokens`](Self::tokens) and [`command`](Self::command); [`Failure::Invalid`] for a life that
-    /// is too short.
+    /// As [`tokens`](Self::tokens) and [`command`](Self::command); [`Failure::Invalid`] if the
+    /// certificate lifetime is too short.
     pub fn change_trust(&self, change: TrustChange) -> Result<(), Failure> {
         self.ask(|answer| Event::ChangeTrust { change, answer }).map(drop)
     }
 
-    /// The key that unlocks managers; none where they need none.
+    /// Returns the unlock key, or `None` if autolock is off.
     ///
     /// # Errors
     /// As [`tokens`](Self::tokens).
@@ -380,23 +372,23 @@ impl Handle {
         self.ask(|answer| Event::UnlockKey { answer })
     }
 
-    /// Changes whether managers need a key, or which one.
+    /// Turns autolock on or off, or rotates the unlock key.
     ///
     /// # Errors
-    /// As [`command`](Self::command), and [`Failure::Invalid`] where there is no key to be replaced.
+    /// As [`command`](Self::command), and [`Failure::Invalid`] if there is no key to rotate.
     pub fn change_lock(&self, change: LockChange) -> Result<(), Failure> {
         self.ask(|answer| Event::ChangeLock { change, answer }).map(drop)
     }
 
-    /// Unlocks this manager; no task is touched.
+    /// Unlocks this manager. Tasks are unaffected.
     ///
     /// # Errors
-    /// [`Failure::WrongKey`], [`Failure::NotLocked`], or what the host said.
+    /// [`Failure::WrongKey`], [`Failure::NotLocked`] or [`Failure::Host`].
     pub fn unlock(&self, key: UnlockKey) -> Result<(), Failure> {
         self.ask(|answer| Event::Unlock { key, answer })
     }
 
-    /// Leaves the cluster: containers, networks and state of it are removed.
+    /// Leaves the cluster and removes its containers, networks and state from this node.
     ///
     /// # Errors
     /// [`Failure::NotInSwarm`], or [`Failure::LastManager`] without `force`.
@@ -404,10 +396,10 @@ impl Handle {
         self.ask_for(LEAVE_SECS_MAX, |answer| Event::Leave { force, answer })
     }
 
-    /// Logs of tasks of a node, this one or another.
+    /// Opens the task logs of a local or remote node.
     ///
     /// # Errors
-    /// When they are here and cannot be read. Of another node the first line tells.
+    /// If local logs cannot be read. Remote errors are reported when the first line is read.
     pub fn logs(&self, node: NodeId, asked: AskedLogs) -> Result<Lines, LogsError> {
         let here = matches!(self.swarm(), SwarmState::Active { node: own, .. } if own == node);
         if here {
@@ -445,8 +437,8 @@ impl Handle {
         stale
     }
 
-    /// Runs a process in a container of a node, this one or another. Never waits: what goes wrong is
-    /// the line's last word, or its end without one when the daemon is busy.
+    /// Runs a process in a container on a local or remote node. Never blocks. Errors arrive as the
+    /// last message; if the daemon is busy, the channel closes without one.
     #[must_use]
     pub fn exec(&self, node: NodeId, asked: AskedExec) -> ExecLine {
         let (line, work) = execs::line(asked);
@@ -456,9 +448,9 @@ impl Handle {
         line
     }
 
-    /// The machine goes down: the leader is told, so that replacements start elsewhere at once; the
-    /// tasks of this node leave the mesh, their containers get their stop signal and their grace, and
-    /// the daemon ends.
+    /// Prepares for host shutdown. Notifies the leader so that replacements start immediately,
+    /// removes this node's tasks from the mesh, stops their containers gracefully and stops the
+    /// daemon.
     ///
     /// # Errors
     /// [`Failure::Stopping`] or [`Failure::Late`].
@@ -466,13 +458,12 @@ impl Handle {
         self.ask_for(DOWN_SECS_MAX, |answer| Event::GoDown { answer })
     }
 
-    /// Facts about this machine and this daemon.
     #[must_use]
     pub fn facts(&self) -> &Facts {
         &self.shared.facts
     }
 
-    /// What is wrong with this node as of now, and what its users notice of it.
+    /// This node's current problems, as user-facing warnings.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let refused = self.shared.refused.read().unwrap_or_else(PoisonError::into_inner);
@@ -483,35 +474,31 @@ impl Handle {
         self.shared.net.warnings().into_iter().chain(ports).chain(refusal).collect()
     }
 
-    /// What this node's proxy has counted; `None` where nothing needs one.
+    /// Returns the proxy's counters, or `None` if no proxy is needed.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the proxy does not respond.
     pub fn counters(&self) -> Result<Option<DataplaneStats>, Failure> {
         Dataplane::look(self.shared.plane.clone())
             .map_err(|err| Failure::Host(crate::base::chain::text(&err)))
     }
 
-    /// The images of this node.
     #[must_use]
     pub fn images(&self) -> &ImageStore {
         &self.shared.images
     }
 
-    /// The images that tasks of this node are made from. Asked again under the store's lock, where
-    /// a failure keeps every image.
+    /// Returns the images used by this node's tasks. The image store checks again under its lock,
+    /// and keeps every image if that fails.
     ///
     /// # Errors
-    /// When a task's record cannot be read: no image may be removed then.
+    /// If a task record cannot be read. No image may be removed in that case.
     pub fn images_in_use(&self) -> Result<InUse, Failure> {
         records::images_in_use(&self.shared.data)
             .map_err(|err| Failure::Host(crate::base::chain::text(&err)))
     }
 
-    /// The tasks that this node has.
-    ///
-    /// # Errors
-    /// When a record cannot be read.
+    /// Reads this node's tasks from their records on disk.
     pub fn own_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
         records::tasks(&self.shared.data)
             .map_err(|err| Failure::Host(crate::base::chain::text(&err)))

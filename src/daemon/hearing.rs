@@ -1,4 +1,4 @@
-//! What other nodes and the API bring to the brain besides commands: each to whom it is for.
+//! Dispatches events from other nodes, and handles API requests other than manager commands.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::logic::worker;
 use crate::model::node::{NodeState, Role};
 
 impl Brain {
-    /// Takes in what was heard from another node.
+    /// Dispatches an event from another node.
     pub(super) fn heard(&mut self, heard: Heard) {
         let now = self.clock.now().mono;
         match heard {
@@ -77,19 +77,19 @@ impl Brain {
         }
     }
 
-    /// The leader is to know which networks this machine reaches by itself, so that none of the swarm's is laid
-    /// over them, and which devices it has.
+    /// Updates the node's description. The leader needs the host's devices, and its routes so that
+    /// swarm networks do not overlap them.
     fn look_at_self(&mut self) {
         let description = self.node.acts.current_description();
         if self.lead.is_none() {
             return self.send_description(description);
         }
-        // What the store says may be about to change: the manager compares.
+        // The store may have a change pending, so the manager does the comparison.
         let node = self.node.id;
         self.to_manager.push_back(manager::io::Input::Described { node, description });
     }
 
-    /// What a machine needs to join.
+    /// Returns the join tokens and the root CA.
     pub(super) fn tokens(&self) -> Result<Tokens, Failure> {
         if self.node.seat.is_none() {
             return Err(Failure::NotManager);
@@ -112,7 +112,7 @@ impl Brain {
         })
     }
 
-    /// Who is a manager, and who is none, is known to all connections.
+    /// Updates the connection layer with the store's node addresses and worker roles.
     pub(super) fn tell_trust_of_nodes(&self) {
         let mut workers = BTreeMap::new();
         if let Some(seat) = &self.node.seat {
@@ -121,22 +121,23 @@ impl Brain {
             let raft = seat.manager.raft();
             let nodes = seat.manager.store().nodes();
             let nodes = nodes.filter(|node| node.spec.role == Role::Worker);
-            // Who was a manager goes on as one until it is no member any more.
+            // A demoted node counts as a manager until it has left the Raft group.
             let nodes = nodes.filter(|node| !raft.takes_part(node.id));
             workers.extend(nodes.map(|node| (node.id, node.meta.updated)));
         }
         self.node.links.endpoint().trust().set_workers(workers);
     }
 
-    /// Why this node may not leave without force: as Docker, a manager never may. Which words it is told
-    /// hangs on who would be left to decide, counting those that answer.
+    /// Returns the reason why this node may not leave without `--force`. As in Docker, a manager
+    /// never may. The message depends on whether the remaining reachable managers would have
+    /// quorum.
     pub(super) fn must_stay(&self) -> Option<Failure> {
         let seat = self.node.seat.as_ref()?;
         let (raft, store) = (seat.manager.raft(), seat.manager.store());
         let own = store.node(self.node.id);
         if own.is_some_and(|node| node.spec.role == Role::Worker) && !raft.takes_part(self.node.id)
         {
-            // Demoted: only its papers are still to come.
+            // Already demoted; only the worker certificate is outstanding.
             return None;
         }
         if self.is_alone() {
@@ -159,8 +160,8 @@ impl Brain {
     }
 }
 
-/// Docker's warning where too few managers would be left to decide; nothing where there are enough. One
-/// that leaves by force counts as a member until it is demoted and removed.
+/// Returns Docker's warning if leaving would lose quorum, otherwise an empty string. A manager that
+/// leaves by force remains a member until it is demoted and removed.
 fn loss_of_quorum(reachable: usize, all: usize) -> String {
     let left = reachable.saturating_sub(1);
     if left > all / 2 {
@@ -177,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_left_must_be_a_majority_of_those_that_answer() {
+    fn leave_warns_if_reachable_managers_would_lose_quorum() {
         let warns = |reachable, all| !loss_of_quorum(reachable, all).is_empty();
         for (reachable, all, warned) in [
             (2, 2, true),

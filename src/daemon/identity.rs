@@ -1,4 +1,4 @@
-//! Who this node is: the one small file that decides, at start, whether it is in a swarm.
+//! The node's identity file, whose presence at startup decides whether the node is in a swarm.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,26 +11,26 @@ use crate::host::address;
 use crate::host::disk::ledger;
 use crate::model::wire::{self, Kind};
 
-/// Version of the record below. The first one did not have `foreign`.
+/// Format version of [`Identity`]. Version 1 lacked `foreign`.
 const IDENTITY_VERSION: u16 = 2;
 
-/// A node's identity, as `node/identity` holds it.
+/// A node's identity, stored in `node/identity`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) node: NodeId,
     pub(super) cluster: ClusterId,
-    /// `address:port` that other nodes reach this one at.
+    /// The `address:port` at which other nodes reach this one.
     pub(super) advertise: String,
-    /// `address:port` to listen at.
+    /// The `address:port` to listen on.
     pub(super) listen: String,
-    /// The node was told to leave and has not finished: whatever is left is removed at start.
+    /// Set while a `leave` is in progress, so that the next start completes the cleanup.
     pub(super) leaving: bool,
-    /// What is advertised was no address of this machine when it was given: a router passes on what
-    /// comes there, and whatever address this machine gets does not change that.
+    /// The advertise address did not belong to this host when it was configured. A router forwards
+    /// it, so it stays valid when the host's own address changes.
     pub(super) foreign: bool,
 }
 
-/// The first version.
+/// Version 1 of [`Identity`].
 #[derive(Deserialize)]
 struct First {
     node: NodeId,
@@ -45,7 +45,7 @@ impl Identity {
         data_root.join("node/identity")
     }
 
-    /// Reads it; `None` when the node is in no swarm.
+    /// Reads the identity. Returns `None` if the node is not in a swarm.
     pub(super) fn read(data_root: &Path) -> Result<Option<Self>, ledger::LedgerError> {
         let path = Self::path(data_root);
         let Some((1, payload)) = ledger::load(&path, Kind::NODE)? else {
@@ -58,30 +58,30 @@ impl Identity {
         Ok(Some(Self { node, cluster, advertise, listen, leaving, foreign: false }))
     }
 
-    /// Makes it durable.
+    /// Persists the identity.
     pub(super) fn write(&self, data_root: &Path) -> Result<(), ledger::LedgerError> {
         ledger::write(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION, self)
     }
 }
 
-/// Whether an address that is advertised is one of another machine.
+/// Whether `advertise` is an IP address that does not belong to this host.
 pub(super) fn is_foreign(advertise: &str) -> bool {
     let ip = advertise.parse::<SocketAddr>().map(|address| address.ip());
     ip.is_ok_and(|ip| !address::is_own(ip))
 }
 
-/// The addresses of an `init`, checked and completed.
+/// Validates the advertise and listen addresses of an `init` and fills in defaults.
 ///
 /// # Errors
-/// With Docker's text for an address that is none, or when none can be chosen.
+/// Docker's message if an address is invalid or none can be chosen.
 pub(super) fn addresses(request: &InitRequest) -> Result<(String, String), String> {
     let (advertise, listen) = address::choose(&request.advertise, &request.listen)?;
     address::check_free(&listen)?;
     Ok((advertise, listen))
 }
 
-/// The addresses of a `join`, checked. Where none is to be advertised, only a port is: the manager
-/// sees the rest.
+/// Validates the addresses of a `join`. Without an advertise address only the port is advertised,
+/// and the manager uses the connection's source address.
 ///
 /// # Errors
 /// As [`addresses`].
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_first_release_wrote_is_read() {
+    fn reads_a_version_1_identity() {
         let dir = std::env::temp_dir().join(format!("skep-identity-{}", std::process::id()));
         std::fs::create_dir_all(dir.join("node")).unwrap();
         let (node, cluster) = (NodeId::new(1), ClusterId::new(2));

@@ -1,9 +1,10 @@
-//! The cluster's trust: machines join with its secrets, nodes get certificates of its root.
+//! Handles join and certificate renewal requests using the cluster's trust: its root CA and join
+//! secrets.
 //!
-//! It is what the store says, on every manager; a leader that finds none there makes it.
+//! Every manager reads the trust from the store. A leader that finds none creates it.
 //!
-//! **Invariant:** a join is answered only after its node is committed, and a certificate has the role
-//! that the store gives the node.
+//! **Invariant:** a join response is sent only after the node is committed, and a certificate
+//! carries the node's role from the store.
 
 use std::net::SocketAddr;
 
@@ -22,7 +23,7 @@ use crate::model::control::{Identity, REMOVED_MAX};
 use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
 use crate::model::peer::{Certified, Join, Joined, Refusal, Renewed, Told};
 
-/// A machine that joins.
+/// A pending join request.
 #[derive(Debug)]
 pub(super) struct Joining {
     node: NodeId,
@@ -33,7 +34,7 @@ pub(super) struct Joining {
 }
 
 impl Brain {
-    /// A machine wants to join.
+    /// Handles a join request.
     pub(super) fn join_asked(&mut self, join: Join, from: SocketAddr, answer: AnswerTo<Joined>) {
         if self.lead.is_none() {
             let leader = self.node.links.leader();
@@ -48,7 +49,7 @@ impl Brain {
             return say(&answer, Err(Refusal::WrongSecret));
         };
         let (description, known) = match wire::decode_description(&join.description) {
-            // Its first session tells the version, and with that, that it came.
+            // The version stays empty until the node's first session, which confirms the join.
             Ok((it, known)) => {
                 (Box::new(NodeDescription { engine_version: String::new(), ..it }), known)
             }
@@ -59,7 +60,7 @@ impl Brain {
             let old = TooOld { cluster, known };
             return say(&answer, Err(Refusal::Other(old.to_string())));
         }
-        // The same machine asking again is the same node, with the same request.
+        // The node id derives from the CSR, so a retry maps to the same node and request id.
         let node = match Request::parse(&join.csr) {
             Ok(request) => request.node(),
             Err(err) => return say(&answer, Err(Refusal::Other(err.to_string()))),
@@ -67,14 +68,14 @@ impl Brain {
         let address = reached(&join.advertise, from);
         let host = host_of(&address).to_owned();
         let Join { csr, availability, .. } = join;
-        // Its manager takes part once it runs: its first session tells.
+        // A manager's address is recorded at its first session, once it is running.
         let command =
             Command::AddNode { id: node, description, role, address: host, manager: None };
         let joining = Joining { node, role, csr, availability, answer };
         self.put_as(RequestId(node.0), command, Waiter::Join(Box::new(joining)));
     }
 
-    /// A machine that joins is in the store, or not.
+    /// Completes a join after its `AddNode` command has been committed or has failed.
     pub(super) fn joined(&mut self, joining: Joining, result: Result<Reply, CommandError>) {
         let Joining { node, role, csr, availability, answer } = joining;
         if let Err(err) = result {
@@ -82,7 +83,8 @@ impl Brain {
         }
         let stored = self.node.seat.as_ref().and_then(|it| it.manager.store().node(node));
         let Some(stored) = stored else {
-            // Taken in by an earlier try whose answer was lost, and removed by a user since.
+            // An earlier attempt added the node, its response was lost, and a user has since
+            // removed it.
             return say(&answer, Err(Refusal::Removed));
         };
         let papers = self.papers(node, role, &csr);
@@ -103,8 +105,7 @@ impl Brain {
         }
     }
 
-    /// A machine has joined and could not keep its papers: its node goes again, as if it had never
-    /// asked.
+    /// Removes a node that joined but could not persist its credentials or start.
     pub(super) fn withdraw(&mut self, id: NodeId) {
         let store = self.node.seat.as_ref().filter(|_| self.lead.is_some());
         let Some(node) = store.and_then(|seat| seat.manager.store().node(id)) else { return };
@@ -117,7 +118,7 @@ impl Brain {
         self.put(Command::RemoveNode { id, force: true }, Waiter::Nobody);
     }
 
-    /// A node wants its next certificate: it gets the role that it should have.
+    /// Handles a renewal request. The new certificate carries the node's desired role.
     pub(super) fn renew_asked(&mut self, node: NodeId, csr: &[u8], answer: &AnswerTo<Renewed>) {
         let Some(seat) = self.node.seat.as_ref().filter(|_| self.lead.is_some()) else {
             let leader = self.node.links.leader();
@@ -126,7 +127,7 @@ impl Brain {
         let Some(stored) = seat.manager.store().node(node) else {
             return say(answer, Err(Refusal::Removed));
         };
-        // A demoted manager stays one until it is no member any more.
+        // A demoted manager keeps its role until it has left the Raft group.
         let member = seat.manager.raft().takes_part(node);
         let role = if member { Role::Manager } else { stored.spec.role };
         let papers = self.papers(node, role, csr);
@@ -147,7 +148,7 @@ impl Brain {
         Ok((certificate, issuer.trust.roots.clone()))
     }
 
-    /// The store's trust is this node's; a leader that finds none makes it.
+    /// Applies the trust from the store. A leader that finds none creates it.
     pub(super) fn look_at_trust(&mut self) {
         let Some(seat) = &self.node.seat else { return };
         let had = self.issuer.as_ref().map(|issuer| issuer.version);
@@ -160,8 +161,8 @@ impl Brain {
         }
     }
 
-    /// While this manager catches up, its store has roots of before the one that has issued its certificate. Those
-    /// that came with it are newer.
+    /// Whether the store's roots predate this node's certificate, as happens while a manager
+    /// catches up. The roots received with the certificate are then newer.
     fn is_of_long_ago(&self, issuer: &Issuer) -> bool {
         let own = self.node.links.certified();
         issuer.roots().is_ok_and(|roots| !is_issued_by(&own, &roots))
@@ -177,7 +178,7 @@ impl Brain {
         let roots = issuer.trust.roots.clone();
         let keys = issuer.trust.gossip_keys.clone();
         self.issuer = Some(issuer);
-        // It was made when the root was not in the store yet, and that one was lost.
+        // The certificate may come from a root that was lost before it reached the store.
         let own = links.credentials();
         if links.endpoint().trust().verify(own.certificate()).is_err() {
             links.renew();
@@ -214,8 +215,8 @@ impl Brain {
         }
     }
 
-    /// Tells the proxy what this node proves itself with to those of other nodes, and whom it trusts:
-    /// to be called whenever a part of that may be another.
+    /// Sends the proxy this node's credentials, the trusted roots and the removed nodes. Must be
+    /// called whenever any of them may have changed.
     pub(super) fn identify_proxy(&self) {
         let links = &self.node.links;
         let own = links.credentials();
@@ -227,7 +228,7 @@ impl Brain {
         });
     }
 
-    /// The cluster's trust is in the store, or could not be put there.
+    /// Handles the result of writing the cluster's trust to the store.
     pub(super) fn trust_written(&mut self, done: bool) {
         let now = self.clock.mono();
         if let Some(lead) = &mut self.lead {
@@ -254,7 +255,7 @@ mod tests {
     use crate::base::time::Wall;
 
     #[test]
-    fn roots_of_before_the_own_certificate_are_told_apart() {
+    fn detects_roots_that_predate_the_node_certificate() {
         let root = || papers::new_authority(ClusterId::new(1)).unwrap().root().clone();
         let (old, new) = (root(), root());
         let own = Certified { root: new.digest(), issued: Wall(0) };

@@ -1,7 +1,7 @@
-//! How this machine becomes a node of a cluster: it asks a manager, and keeps what it is given.
+//! The client side of `join`: requests credentials from a manager and persists them.
 //!
-//! **Invariant:** nothing is written before the answer; the identity, by which the next start knows
-//! that the node is in a swarm, last. What fails leaves nothing behind.
+//! **Invariant:** nothing is written before the manager responds. The identity, which tells the
+//! next start that the node is in a swarm, is written last. A failed join leaves no state behind.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -24,20 +24,20 @@ use crate::model::node::Role;
 use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
 use crate::model::schema::BASE_LEVEL;
 
-/// The longest that a join may take (Docker's).
+/// Join timeout, the same as Docker's.
 const JOIN_MAX: Duration = Duration::from_secs(20);
 
-/// Managers that one may be sent on to before the next one named is asked.
+/// Maximum number of leader redirects to follow per manager.
 const HOPS_MAX: usize = 4;
 
-/// The longest that telling the cluster of a node that does not begin may take.
+/// Timeout for notifying the cluster that the node failed to start.
 const WITHDRAW_MAX: Duration = Duration::from_secs(5);
 
-/// Between two tries while the managers have no leader.
+/// Retry delay while the managers have no leader.
 const BUSY_WAIT: Duration = Duration::from_millis(500);
 
-/// What a machine asks with. A manager may have taken it in and its answer been lost: who asks again with
-/// the same is the same node, and no other one is left behind there.
+/// The token and key of a join, reused across retries. If a manager added the node but its response
+/// was lost, a retry with the same key maps to the same node and leaves no orphan.
 #[derive(Debug)]
 pub(super) struct Attempt {
     token: String,
@@ -45,7 +45,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// The one before where it was with this token, else a new one.
+    /// Reuses `before` if it has the same token, otherwise generates a new key.
     fn with(token: &str, before: Option<Self>) -> Result<Self, Failure> {
         if let Some(before) = before.filter(|it| it.token == token) {
             return Ok(before);
@@ -59,10 +59,10 @@ fn new_key() -> Result<NodeKey, Failure> {
 }
 
 impl Host {
-    /// Joins a cluster. `attempt` is kept from one try to the next.
+    /// Joins a cluster. `attempt` carries state from one try to the next.
     ///
     /// # Errors
-    /// [`Failure::Invalid`] for what cannot be used, [`Failure::Join`] when no manager lets it join.
+    /// [`Failure::Invalid`] for invalid input, [`Failure::Join`] if no manager admits the node.
     pub(super) async fn join(
         &self,
         request: &JoinRequest,
@@ -72,7 +72,7 @@ impl Host {
             request.token.parse().map_err(|err| Failure::Invalid(format!("{err}")))?;
         let chosen = identity::join_addresses(&request.advertise, &request.listen);
         let (advertise, listen) = chosen.map_err(|why| {
-            // A board that has just booted waits for its network.
+            // Just after boot the interface may have no address yet, so that error is retryable.
             let mut given = [&request.advertise, &request.listen].into_iter();
             match given.find_map(|text| address::without_address(text)) {
                 Some(link) => Failure::Join(format!("interface {link} has no address yet")),
@@ -84,7 +84,7 @@ impl Host {
         }
         let asks = Attempt::with(&request.token, attempt.take())?;
         let key = &mut attempt.insert(asks).key;
-        // Before anybody is asked: the answer would have to be given back.
+        // Clean up first: a failure after the join would require withdrawing the node.
         self.end_last_swarm()?;
         let asked = peers::JoinRequest {
             advertise: advertise.clone(),
@@ -130,7 +130,7 @@ impl Host {
         Ok((made, verified.role))
     }
 
-    /// Tells the cluster that this node, which has just joined, cannot begin.
+    /// Notifies the cluster that this node, which has just joined, cannot start.
     pub(super) async fn withdraw(&self) {
         let papers = Credentials::read(self.data.path(), None);
         match (papers, papers::read_managers(&self.data)) {
@@ -150,8 +150,8 @@ impl Host {
     }
 }
 
-/// Asks each manager in turn, and whoever they name as the leader; while they have none, again. `last`
-/// is why then. The key is another one where the node that it makes was forgotten.
+/// Tries each manager in turn and follows leader redirects. Retries while there is no leader,
+/// recording the reason in `last`. Replaces `key` if its node has been removed.
 async fn ask_all(
     managers: &[String],
     token: &JoinToken,
@@ -168,7 +168,8 @@ async fn ask_all(
                     hope |= !matches!(err, peers::ResolveError::Form(_));
                     failed = failed.or(Some(chain::text(&err)));
                 }
-                // An earlier try was taken in and did not hear so, and its node was removed since.
+                // An earlier attempt succeeded but its response was lost, and its node has since
+                // been removed.
                 Err(AskError::Dial(err @ DialError::Refused { refusal: Refusal::Removed, .. })) => {
                     *key = new_key()?;
                     busy = true;
@@ -196,7 +197,7 @@ async fn ask_all(
     }
 }
 
-/// Another try with the same token at the same address would hear the same.
+/// Whether a retry with the same token and address would fail the same way.
 const fn is_final(err: &DialError) -> bool {
     matches!(
         err,
@@ -206,8 +207,8 @@ const fn is_final(err: &DialError) -> bool {
     )
 }
 
-/// Tells a leader that a node that has just joined cannot begin, so that nobody misses it. What
-/// cannot be told is seen by an operator, who removes the node.
+/// Asks the leader to remove a node that joined but cannot start. If this fails, an operator must
+/// remove the node.
 async fn withdraw(credentials: &Credentials, managers: &[ManagerAddress]) {
     let told = async {
         for manager in managers {
@@ -300,9 +301,9 @@ mod tests {
     use crate::model::node::Availability;
     use crate::model::peer::Joined;
 
-    /// Its first try was taken in and the answer lost, so that its node was forgotten.
+    /// The first attempt succeeded but its response was lost, and the node was then removed.
     #[test]
-    fn who_was_forgotten_joins_as_another_node() {
+    fn removed_node_rejoins_with_a_new_id() {
         let authority = papers::new_authority(ClusterId::new(1)).unwrap();
         let own = papers::found(&authority, NodeId::new(1)).unwrap();
         let trust = Trust::new(own.roots().to_vec()).unwrap();
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_again_is_the_same_node() {
+    fn retry_with_the_same_token_reuses_the_key() {
         let first = Attempt::with("a", None).unwrap();
         let key = first.key.pkcs8().to_vec();
         let again = Attempt::with("a", Some(first)).unwrap();

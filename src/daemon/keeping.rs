@@ -1,8 +1,8 @@
-//! Small files of the node that change while it runs, written one after the other beside the brain, which
-//! must not wait for a slow disk: the heartbeats come from there.
+//! Persists the node's small state files on a background thread, so that a slow disk cannot delay
+//! the event loop's heartbeats.
 //!
-//! **Invariant:** of each file the newest content is written last, and all that was given is written when
-//! [`Keeping::finish`] returns.
+//! **Invariant:** each file's newest content is written last, and all pending writes are complete
+//! when [`Keeping::finish`] returns.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -12,16 +12,16 @@ use crate::base::chain;
 use crate::host::disk::layout::DataRoot;
 use crate::model::peer::ManagerAddress;
 
-/// What waits to be written; a newer content takes the place of one that waits.
+/// Pending writes. Newer content replaces what is pending.
 #[derive(Debug, Default)]
 struct Waiting {
     managers: Option<Vec<ManagerAddress>>,
     gossip: Option<Kept>,
-    /// Its keys are new: it must outlive a power cut.
+    /// The gossip keys changed, so the write must be synced.
     keys: bool,
 }
 
-/// The files, and what waits for them. Clones are one.
+/// The background writer. Clones share their state.
 #[derive(Clone, Debug)]
 pub(super) struct Keeping {
     data: DataRoot,
@@ -35,13 +35,13 @@ impl Keeping {
         Self { data, waiting: Arc::default(), writing: Arc::default() }
     }
 
-    /// Keeps where managers are.
+    /// Queues a write of the manager addresses.
     pub(super) fn managers(&self, managers: Vec<ManagerAddress>) {
         lock(&self.waiting).managers = Some(managers);
         self.begin();
     }
 
-    /// Keeps what gossip needs at the next start.
+    /// Queues a write of the gossip state.
     pub(super) fn gossip(&self, kept: Kept, new_keys: bool) {
         let mut waiting = lock(&self.waiting);
         waiting.gossip = Some(kept);
@@ -55,7 +55,7 @@ impl Keeping {
         smol::unblock(move || own.finish()).detach();
     }
 
-    /// Writes what waits, and returns when that is done.
+    /// Flushes the pending writes, blocking until they are done.
     pub(super) fn finish(&self) {
         let _one_at_a_time = lock(&self.writing);
         let Waiting { managers, gossip, keys } = std::mem::take(&mut *lock(&self.waiting));

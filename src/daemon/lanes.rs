@@ -1,31 +1,32 @@
-//! Which actions run now and which wait: lanes, so that no kind of work holds up another.
+//! Schedules the worker's actions in separate queues (lanes), so that one kind of work cannot block
+//! another.
 //!
-//! Three lanes of actions: making containers, signals, which touch no disk, and everything else. A
-//! fourth one pulls images. A task whose image is not here waits there without a thread; one pull
-//! serves all tasks that want the image, and what becomes of it they all are told. So a registry that
-//! takes connections and never answers holds up its own tasks, and no other start. Within a lane, first
-//! come, first served, save for pulls of a registry that has its share of the lane already.
+//! There are three action lanes: container creation, signals (which do no disk I/O) and everything
+//! else. A fourth lane pulls images. A task whose image is missing waits there without occupying a
+//! thread, and one pull serves all tasks that need the image. A registry that accepts connections
+//! but never responds therefore delays only its own tasks. Each lane is FIFO, except that pulls are
+//! skipped while their registry is at its limit.
 //!
-//! Pure: no threads here. The worker has at most one action of a task under way, so what waits is
-//! bounded by the number of its tasks.
+//! This module spawns no threads. The worker has at most one action per task in flight, so the
+//! queues are bounded by the number of tasks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::base::id::TaskId;
 
-/// Containers made at once: an unpack keeps a whole small core busy.
+/// Maximum concurrent container creations. Unpacking an image saturates a small core.
 const MAKING_MAX: usize = 6;
 
-/// Other actions at once.
+/// Maximum concurrent other actions.
 const QUICK_MAX: usize = 6;
 
-/// Signals at once: a shim that does not answer holds one up for some seconds.
+/// Maximum concurrent signals. An unresponsive shim blocks one for several seconds.
 const SIGNALS_MAX: usize = 8;
 
-/// Images pulled at once.
+/// Maximum concurrent pulls.
 const PULLS_MAX: usize = 6;
 
-/// Of them, from one registry: what is left serves the others while that one does not answer.
+/// Maximum concurrent pulls per registry, so that an unresponsive one leaves capacity for others.
 const PULLS_OF_REGISTRY_MAX: usize = 3;
 
 /// A lane of actions.
@@ -36,34 +37,34 @@ pub(super) enum Kind {
     Signal,
 }
 
-/// An image that is not here.
+/// An image that must be pulled.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Absent {
     /// Host and port of its registry.
     pub(super) registry: String,
-    /// As the task names it.
+    /// The image reference from the task's spec.
     pub(super) name: String,
 }
 
-/// What is to begin now.
+/// Work that may start now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Begin<W> {
     Act(TaskId, W),
     Pull(Absent),
 }
 
-/// The lanes; `W` is what is done to a task.
+/// The queues. `W` is the work to perform on a task.
 #[derive(Debug)]
 pub(super) struct Lanes<W> {
     making: Lane<W>,
     quick: Lane<W>,
     signals: Lane<W>,
-    /// Actions that have a thread.
+    /// Running actions.
     under_way: BTreeMap<TaskId, Kind>,
-    /// Images whose pull waits, in order.
+    /// Queued pulls.
     images: VecDeque<Absent>,
     pulling: BTreeSet<Absent>,
-    /// Tasks that wait for an image that is to be pulled or is being pulled.
+    /// The tasks waiting for each queued or running pull.
     waiting: BTreeMap<Absent, Vec<(TaskId, W)>>,
 }
 
@@ -87,12 +88,12 @@ impl<W> Lanes<W> {
         }
     }
 
-    /// Something is to be done.
+    /// Queues an action.
     pub(super) fn push(&mut self, kind: Kind, task: TaskId, work: W) {
         self.lane(kind).0.queue.push_back((task, work));
     }
 
-    /// The next one that may begin now; it counts as begun. Call until there is none.
+    /// Returns the next work that may start and marks it as running. Call until it returns `None`.
     pub(super) fn next(&mut self) -> Option<Begin<W>> {
         for kind in [Kind::Signal, Kind::Quick, Kind::Making] {
             let (lane, max) = self.lane(kind);
@@ -117,7 +118,7 @@ impl<W> Lanes<W> {
         Some(Begin::Pull(image))
     }
 
-    /// An action's thread is free again.
+    /// Records that a task's action finished.
     pub(super) fn ended(&mut self, task: TaskId) {
         if let Some(kind) = self.under_way.remove(&task) {
             let (lane, _) = self.lane(kind);
@@ -125,7 +126,7 @@ impl<W> Lanes<W> {
         }
     }
 
-    /// An action cannot be done before this image is here: its thread is free, and it waits.
+    /// Releases an action's thread and parks the action until `image` is pulled.
     pub(super) fn absent(&mut self, image: Absent, task: TaskId, work: W) {
         self.ended(task);
         if !self.waiting.contains_key(&image) {
@@ -134,8 +135,8 @@ impl<W> Lanes<W> {
         self.waiting.entry(image).or_default().push((task, work));
     }
 
-    /// A task that waits for an image need not have it any more: what was to be done to it, and the
-    /// image where nobody else waits for its pull, which is under way.
+    /// Stops a task from waiting for its image. Returns its work, and also the image if the pull is
+    /// running and no other task needs it.
     pub(super) fn withdraw(&mut self, task: TaskId) -> Option<(W, Option<Absent>)> {
         let waits = |(image, all): (&Absent, &Vec<(TaskId, W)>)| {
             let at = all.iter().position(|(waiting, _)| *waiting == task)?;
@@ -155,18 +156,18 @@ impl<W> Lanes<W> {
         Some((work, None))
     }
 
-    /// The work of the last task that began to wait for `image`.
+    /// The work of the task that most recently started waiting for `image`.
     pub(super) fn newest_waiting(&self, image: &Absent) -> Option<&W> {
         self.waiting.get(image)?.last().map(|(_, work)| work)
     }
 
-    /// A pull ended, well or not: who has waited for it.
+    /// Records that a pull succeeded or failed, and returns the tasks that waited for it.
     pub(super) fn pulled(&mut self, image: &Absent) -> Vec<(TaskId, W)> {
         if self.pulling.remove(image) { self.waiting.remove(image) } else { None }
             .unwrap_or_default()
     }
 
-    /// Nothing more begins; what is under way ends by itself.
+    /// Discards queued work. Running work is unaffected.
     pub(super) fn clear(&mut self) {
         for lane in [&mut self.making, &mut self.quick, &mut self.signals] {
             lane.queue.clear();
@@ -175,7 +176,7 @@ impl<W> Lanes<W> {
         self.waiting.clear();
     }
 
-    /// Whether no thread works for a lane.
+    /// Whether no action or pull is running.
     pub(super) fn is_idle(&self) -> bool {
         self.under_way.is_empty() && self.pulling.is_empty()
     }
@@ -201,7 +202,7 @@ mod tests {
         Absent { registry: registry.to_owned(), name: format!("{registry}/i:{n}") }
     }
 
-    /// Begins all that may, as text.
+    /// Starts all work that may start and describes it as text.
     fn begun(lanes: &mut Lanes<&'static str>) -> Vec<String> {
         let mut all = Vec::new();
         while let Some(begin) = lanes.next() {
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn images_of_a_registry_that_does_not_answer_hold_up_nothing_else() {
+    fn unresponsive_registry_does_not_block_other_work() {
         let mut lanes = Lanes::new();
         for n in 0..6 {
             lanes.push(Kind::Making, task(n), "make");
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn all_pulls_together_are_bounded() {
+    fn concurrent_pulls_are_bounded() {
         let mut lanes = Lanes::new();
         for n in 0..9 {
             lanes.absent(image(["a", "b", "c"][usize::from(n / 3)], n), task(n), "make");
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_wanted_as_long_as_a_task_waits_for_it() {
+    fn pull_is_cancelled_when_no_task_waits_for_it() {
         let mut lanes = Lanes::new();
         for n in 1..=2 {
             lanes.absent(image("r", 1), task(n), "make");
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn lanes_of_actions_do_not_wait_for_each_other() {
+    fn lanes_are_independent() {
         let mut lanes = Lanes::new();
         for n in 0..20 {
             lanes.push(Kind::Making, task(n), "make");
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_leaves_waits_for_threads_alone() {
+    fn clear_waits_only_for_running_work() {
         let mut lanes = Lanes::new();
         lanes.push(Kind::Quick, task(1), "clean");
         lanes.absent(image("r", 1), task(2), "make");

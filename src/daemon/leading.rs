@@ -1,8 +1,8 @@
-//! What a leader does besides its manager: it keeps the nodes' sessions and concludes which nodes
-//! are down. Who joins, and certificates: see `issuing`.
+//! The leader's duties outside the manager state machine: maintaining node sessions and detecting
+//! node failures. Joins and certificates are in `issuing`.
 //!
-//! **Invariant:** all of it is gone when this manager stops leading; sessions end with it, and the
-//! workers find the next leader.
+//! **Invariant:** all of this state is dropped when leadership is lost. That closes the sessions,
+//! and the workers find the next leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,43 +28,44 @@ use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Node, NodeDescription, NodeState, Role};
 use crate::model::peer::{Certified, ManagerAddress, Message, Parting, Present, Refusal, Told};
 
-/// Between two signs to nodes that are away: one may be back and not know where its managers are now.
+/// Interval for contacting nodes without a session. Such a node may be back but not know the
+/// managers' current addresses.
 const KNOCK_EVERY: Span = Span::from_secs(15);
 
-/// What a node is told that is not in the store.
+/// The session refusal for a node that is not in the store.
 const UNKNOWN: &str = "this swarm does not know the node (leave it there, and join again)";
 
-/// A node that has not renewed its certificate is told again after this long.
+/// Delay before repeating a renewal request to a node whose role changed.
 const RENEW_AGAIN: Span = Span::from_secs(5);
 
-/// The same for a certificate that is to be replaced before its time.
+/// Delay before repeating a renewal request for a stale certificate.
 pub(super) const STALE_AGAIN: Span = Span::from_millis(1_500);
 
-/// What only a leader keeps.
+/// State that exists only on the leader.
 #[derive(Debug, Default)]
 pub(super) struct Leading {
     membership: Membership,
     sessions: BTreeMap<NodeId, Session>,
-    /// Number of each node's last session, also of one that is over already.
+    /// Each node's latest session number, even if that session has ended.
     numbers: BTreeMap<NodeId, u64>,
-    /// The nodes that are watched.
+    /// The nodes tracked by the failure detector.
     watched: BTreeSet<NodeId>,
-    /// What managers were told of the nodes.
+    /// The node states last sent to the other managers.
     states: BTreeMap<NodeId, NodeState>,
-    /// Silent nodes are probed then.
+    /// When to next probe unresponsive nodes.
     probe_at: Time,
-    /// Nodes without a session are knocked at then.
+    /// When to next contact nodes without a session.
     knock_at: Time,
-    /// The own worker hears its leader then.
+    /// When to send the local worker its next leader heartbeat.
     hear_at: Time,
-    /// What it heard last.
+    /// The `alone` flag of the last such heartbeat.
     alone: Option<bool>,
     pub(super) rotation: Rotation,
-    /// When a node was told to renew a certificate that is to be replaced before its time.
+    /// When each node was last asked to renew a stale certificate.
     stale_told: BTreeMap<NodeId, Time>,
-    /// The own address is on its way to the store.
+    /// A write of this node's address is in flight.
     pub(super) placing: bool,
-    /// The cluster's trust is on its way to the store.
+    /// A write of the cluster's trust is in flight.
     pub(super) trust_asked: bool,
     copies: Copies,
     node_log: NodeLog,
@@ -77,15 +78,15 @@ struct Session {
     number: u64,
     role: Role,
     certified: Certified,
-    /// Where it calls from.
+    /// The connection's source address.
     from: IpAddr,
     /// `host:port` of the node.
     address: String,
     description: NodeDescription,
     outbox: Outbox,
-    /// When it was told to renew its certificate.
+    /// When the node was last asked to renew its certificate.
     renew_told: Option<Time>,
-    /// Its address is on its way to the store.
+    /// A write of the node's address is in flight.
     address_asked: bool,
 }
 
@@ -95,12 +96,12 @@ impl Leading {
         self.sessions.keys().copied()
     }
 
-    /// The certificate that a node began its session with.
+    /// The certificate with which a node opened its session.
     pub(super) fn certified(&self, node: NodeId) -> Option<Certified> {
         self.sessions.get(&node).map(|session| session.certified)
     }
 
-    /// When the leader has to look although nothing is heard.
+    /// The earliest timer deadline.
     pub(super) fn deadline(&self, now: Time) -> Option<Time> {
         let hear = (self.alone == Some(false)).then_some(self.hear_at);
         let probe = self.membership.silent(now).next().map(|_| self.probe_at);
@@ -113,7 +114,7 @@ impl Leading {
 }
 
 impl Brain {
-    /// This manager leads and decides from here on.
+    /// Initializes the leader state after this manager has become the leader.
     pub(super) fn begin_leading(&mut self, now: Now) {
         log::info!("this node leads the swarm");
         self.end_own_session();
@@ -128,15 +129,15 @@ impl Brain {
         self.to_manager.push_back(Input::WorkerJoined { node, description, feature_level });
     }
 
-    /// Another one leads, or nobody.
+    /// Drops the leader state after leadership is lost.
     pub(super) fn stop_leading(&mut self) {
         log::info!("this node does not lead the swarm any more");
-        // Their outboxes go, and so do the sessions.
+        // Dropping the outboxes closes the sessions.
         self.lead = None;
         self.to_worker.push_back(worker::io::Input::SessionLost);
     }
 
-    /// Whether nobody else could lead.
+    /// Whether this is the only manager.
     pub(super) fn is_alone(&self) -> bool {
         let Some(seat) = &self.node.seat else { return false };
         let members = seat.manager.raft().members();
@@ -146,7 +147,7 @@ impl Brain {
             && managers.filter(|node| node.spec.role == Role::Manager).count() <= 1
     }
 
-    /// Looks at what is due; what follows is queued.
+    /// Runs the leader's timers and queues the resulting inputs.
     pub(super) fn attend(&mut self, now: Now) {
         let alone = self.is_alone();
         let (id, links) = (self.node.id, &self.node.links);
@@ -204,7 +205,7 @@ impl Brain {
         }
     }
 
-    /// Where a node takes calls, as far as is known. A follower has a worker's port by gossip alone.
+    /// A node's best known address. A follower learns a worker's port only from gossip.
     pub(super) fn address_of(&self, node: NodeId) -> Option<String> {
         let session = self.lead.as_ref().and_then(|lead| lead.sessions.get(&node));
         let stored = self.node.seat.as_ref().and_then(|seat| seat.manager.store().node(node));
@@ -214,7 +215,7 @@ impl Brain {
         session.map(|it| it.address.clone()).or_else(manager).or_else(told).or_else(host)
     }
 
-    /// The store has changed: nodes came or went.
+    /// Updates the failure detector after nodes were added to or removed from the store.
     pub(super) fn watch_nodes(&mut self, now: Time) {
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         let nodes = seat.manager.store().nodes().map(|node| node.id);
@@ -231,13 +232,13 @@ impl Brain {
         }
         let heard = self.gossip.heard();
         for new in nodes.difference(&lead.watched) {
-            // What gossip knows nothing of is taken to be there until it is probed.
+            // A node unknown to gossip is assumed alive until it is probed.
             lead.membership.watch(now, *new, heard.get(new).copied().unwrap_or(now));
         }
         lead.watched = nodes;
     }
 
-    /// A node begins a session.
+    /// Handles a new session from a node.
     pub(super) fn began(&mut self, now: Time, heard: Heard) {
         let Heard::Began { node, number, role, certified, present, from, outbox } = heard else {
             return;
@@ -246,7 +247,7 @@ impl Brain {
         let managers = Message::Told(Told::Managers(self.own.managers.clone()));
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         if seat.manager.store().node(node).is_none() {
-            // Not as one that was removed: a swarm that was restored from an older state may have forgotten it.
+            // Not `Refusal::Removed`: a swarm restored from a backup may simply not know the node.
             log::warn!("node {node} at {from} wants a session, and this swarm does not know it");
             return refuse(&outbox, Refusal::Other(UNKNOWN.to_owned()));
         }
@@ -268,7 +269,8 @@ impl Brain {
             return refuse(&outbox, Refusal::Other(text));
         }
         lead.numbers.insert(node, number);
-        // Its disk may have the roots of before: it went away before it could write those of now.
+        // Always send the roots and keys: the node may have stopped before it persisted the current
+        // ones.
         let trust = self.issuer.as_ref().is_none_or(|issuer| {
             let (roots, keys) = (issuer.trust.roots.clone(), issuer.trust.gossip_keys.clone());
             outbox.push(&Message::Told(Told::Roots(roots)))
@@ -321,7 +323,7 @@ impl Brain {
         self.to_manager.push_back(Input::Described { node, description });
     }
 
-    /// A node spoke in its session; false when that is not the one it has.
+    /// Records activity in a session. Returns false if it is not the node's current session.
     pub(super) fn session_heard(&mut self, now: Time, node: NodeId, number: u64) -> bool {
         let Some(lead) = &mut self.lead else { return false };
         if lead.sessions.get(&node).is_none_or(|session| session.number != number) {
@@ -331,20 +333,21 @@ impl Brain {
         true
     }
 
-    /// A node's kernel answered.
+    /// Records that a node's host responded to a probe.
     pub(super) fn host_heard(&mut self, now: Time, node: NodeId) {
         if let Some(lead) = &mut self.lead {
             lead.membership.host_heard(now, node);
         }
     }
 
-    /// A node's session is over.
+    /// Handles the end of a node's session.
     pub(super) fn session_ended(&mut self, node: NodeId, number: u64, parting: Parting) {
         let Some(lead) = &mut self.lead else { return };
         if lead.numbers.get(&node) != Some(&number) {
             return;
         }
-        // What it said last counts, also where its session was given up before that was heard.
+        // Apply the node's parting message even if its session was dropped before the message
+        // arrived.
         lead.membership.end(node, parting);
         if lead.sessions.remove(&node).is_some() {
             log::debug!("the session of node {node} ended");
@@ -352,7 +355,7 @@ impl Brain {
         }
     }
 
-    /// Tells a node what it is to run.
+    /// Sends a node its assignments.
     pub(super) fn assign(&mut self, node: NodeId, assignments: Assignments) {
         if node == self.node.id {
             let input = worker::io::Input::Assignments(assignments);
@@ -368,13 +371,13 @@ impl Brain {
             }
         };
         if !said {
-            // It begins anew, and is told everything.
+            // Reset the session. The next one starts with the complete assignments.
             let number = session.number;
             self.session_ended(node, number, Parting::Silent);
         }
     }
 
-    /// Tells a node of the cluster's services.
+    /// Sends a node a mesh update.
     pub(super) fn tell_mesh(&mut self, node: NodeId, update: mesh::Update) {
         if node == self.node.id {
             return self.to_worker.push_back(worker::io::Input::Mesh(update));
@@ -388,12 +391,14 @@ impl Brain {
                     self.session_ended(node, number, Parting::Silent);
                 }
             }
-            // Nor would it be shorter in a new session: the node goes on with what it knows.
+            // A new session would not make the update smaller, so the node keeps its current
+            // records.
             Err(err) => log::error!("what node {node} is to know: {}", chain::text(&err)),
         }
     }
 
-    /// Whether a node is what it should be, and where the store says it is.
+    /// Reconciles a node's certificate with its desired role, and its stored address with its
+    /// session.
     pub(super) fn look_at_role(&mut self, now: Time, id: NodeId) {
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         let Some(session) = lead.sessions.get_mut(&id) else { return };
@@ -413,7 +418,8 @@ impl Brain {
             }
             return;
         }
-        // Over sessions: what a node gets in the second in which it was asked for may be stale, too.
+        // Rate-limited across sessions, since a certificate issued in the same second as the
+        // rotation may also be stale.
         if stale
             && lead.stale_told.get(&id).is_none_or(|at| now.since(*at) >= STALE_AGAIN)
             && session.outbox.push(&Message::Told(Told::Renew))
@@ -427,7 +433,7 @@ impl Brain {
         }
     }
 
-    /// The address of a node is in the store, or could not be put there.
+    /// Handles the result of writing a node's address to the store.
     pub(super) fn addressed(&mut self, node: NodeId, number: u64, _done: bool) {
         let Some(lead) = &mut self.lead else { return };
         lead.placing &= node != self.node.id;
@@ -438,7 +444,7 @@ impl Brain {
         }
     }
 
-    /// Tells all sessions something.
+    /// Broadcasts an update to all sessions, or only to managers.
     pub(super) fn tell_all(&mut self, told: Told, managers_only: bool) {
         let Some(lead) = &mut self.lead else { return };
         let message = Message::Told(told);
@@ -454,7 +460,7 @@ impl Brain {
         }
     }
 
-    /// Tells the other managers how the nodes are, where that has changed.
+    /// Sends changed node states to the other managers.
     pub(super) fn tell_states(&mut self) {
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         if lead.sessions.is_empty() {
@@ -469,7 +475,7 @@ impl Brain {
         }
     }
 
-    /// Where managers are, by the store.
+    /// The manager addresses according to the store.
     pub(super) fn managers(&self) -> Option<Vec<ManagerAddress>> {
         let store = self.node.seat.as_ref()?.manager.store();
         store.cluster()?;
@@ -480,12 +486,12 @@ impl Brain {
     }
 }
 
-/// What the store has to say of a node whose session tells something else.
+/// Returns the command that updates a node's stored addresses, if its session has different ones.
 fn placed(node: &Node, session: &Session) -> Option<Command> {
     let host = host_of(&session.address);
     let manager = match (session.role, node.spec.role) {
         (Role::Manager, Role::Manager) => Some(session.address.clone()),
-        // Until it is no member, others have to find it.
+        // Other managers must be able to reach it until it has left the Raft group.
         (Role::Manager, Role::Worker) => node.manager.clone(),
         (Role::Worker, Role::Manager | Role::Worker) => None,
     };

@@ -1,7 +1,9 @@
-//! A manager that waits for its unlock key: it has neither log nor papers, and so no word with anybody.
+//! The event loop of a locked manager. Without its unlock key it can read neither its Raft log nor
+//! its credentials, so it has no connections to other nodes.
 //!
-//! What it ran it goes on running, by the rules of a worker that hears no manager; its ports stay open. When
-//! the key comes, log and papers are opened beside what runs, which is handed over as it is.
+//! Its tasks keep running under the rules for a disconnected worker, and its ports stay open. On
+//! unlock, the log and credentials are opened and the running worker is handed to the normal event
+//! loop unchanged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,17 +24,16 @@ use crate::host::vault::Locked;
 use crate::logic::worker::io::{Input, Output};
 use crate::model::unlock_key::UnlockKey;
 
-/// What became of it.
+/// How the locked state ended.
 pub(super) enum After {
-    /// It is a manager again.
     Unlocked(Box<Brain>),
-    /// The daemon is to stop.
+    /// The daemon is stopping.
     Stopped,
     /// The node has left its swarm.
     Left,
 }
 
-/// Why the wait ends, or may.
+/// A request that may end the locked state.
 enum Word {
     Unlock { key: UnlockKey, answer: SyncSender<Result<(), Failure>> },
     Leave,
@@ -40,7 +41,7 @@ enum Word {
     Stop,
 }
 
-/// The node while it waits.
+/// The state of a locked node.
 struct Waiting {
     host: Arc<Host>,
     shared: Arc<Shared>,
@@ -49,7 +50,7 @@ struct Waiting {
     inputs: VecDeque<Input>,
 }
 
-/// Runs what runs until the key comes, the daemon stops or the node leaves.
+/// Runs the worker until the manager is unlocked, the daemon stops or the node leaves.
 pub(super) async fn run(
     host: &Arc<Host>,
     shared: &Arc<Shared>,
@@ -109,7 +110,7 @@ pub(super) async fn run(
 }
 
 impl Waiting {
-    /// Opens log and papers with a key.
+    /// Opens the log and credentials with `key`.
     fn unlock(self, locked: &Locked, key: &UnlockKey) -> Result<Box<Brain>, Box<(Self, Failure)>> {
         let Some(vault) = locked.open(key) else {
             log::warn!("somebody tried to unlock this manager with another key");
@@ -130,7 +131,7 @@ impl Waiting {
         }
     }
 
-    /// Answers what needs a log, takes in what the tasks do.
+    /// Passes task events to the worker and rejects requests that need the store.
     fn take(&mut self, event: Event) -> Option<Word> {
         match event {
             Event::Unlock { key, answer } => return Some(Word::Unlock { key, answer }),
@@ -179,7 +180,8 @@ impl Waiting {
                 self.shared.note_refused(&refused);
                 self.inputs.push_back(Input::RoutesApplied { generation, refused });
             }
-            // Nobody is connected; who asks for logs or a process hears that its end was dropped.
+            // There are no connections. Log and exec requests are dropped, which closes their
+            // channels.
             Event::Logs { .. }
             | Event::CheckImages { .. }
             | Event::Exec { .. }
@@ -193,7 +195,7 @@ impl Waiting {
         None
     }
 
-    /// Steps the worker until nothing is left to be told.
+    /// Steps the worker until its input queue is empty.
     fn turn(&mut self) {
         let now = self.host.clock.now();
         let Hands { worker, plane, acts } = &mut self.hands;
@@ -215,7 +217,7 @@ impl Waiting {
                     Output::Routes { generation, table, left_out } => {
                         plane.set(generation, table, left_out);
                     }
-                    // It is told at the start of the first session.
+                    // The status is reported at the start of the first session.
                     Output::Report(_) => {}
                 }
             }

@@ -1,9 +1,9 @@
-//! A manager's lock as the store says it: on, off, or with another key.
+//! Reconciles a manager's on-disk encryption with the autolock setting and unlock key in the store.
 //!
-//! The key is a resource in the store, so each manager learns of a change with its log and seals its own
-//! files anew, in a thread beside; one that was away does it when it is back. A manager that was unlocked with an old key goes on
-//! with that until it hears of the new one. Not here: the files (`host::vault`), and what a locked manager
-//! does (`locked`).
+//! The key is a resource in the store, so each manager learns of a change through its log and
+//! re-encrypts its files on a background thread. A manager that was offline keeps using the old key
+//! until it receives the new one. The files are handled in `host::vault`, and the locked state in
+//! `locked`.
 
 use std::sync::mpsc::SyncSender;
 
@@ -19,25 +19,26 @@ use crate::host::vault::{Turned, Vault, VaultError};
 use crate::logic::manager::io::Command;
 use crate::model::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
 
-/// After files that could not be written.
+/// Retry delay after a failed write.
 const AGAIN: Span = Span::from_secs(10);
 
-/// Between two looks whether the files are written.
+/// Poll interval for the background write.
 const LOOK: Span = Span::from_millis(20);
 
-/// What the brain keeps of it.
+/// The event loop's autolock state.
 #[derive(Debug)]
 pub(super) struct Locking {
     pub(super) vault: Vault,
-    /// Version of the resource that was looked at last.
+    /// The last resource version that was applied.
     seen: u64,
-    /// The files are being sealed, beside the brain: some fsyncs would hold up its heartbeats.
+    /// The running re-encryption. It is in the background because its fsyncs would delay
+    /// heartbeats.
     turning: Option<Task<Result<Turned, VaultError>>>,
-    /// To be looked at again then.
+    /// When to poll or retry.
     again: Option<Time>,
-    /// The key of a new cluster, while it is not in the store yet.
+    /// A new cluster's unlock key, until the store has it.
     founding: Option<UnlockKey>,
-    /// It is on its way there.
+    /// A write of that key to the store is in flight.
     asked: bool,
 }
 
@@ -46,12 +47,12 @@ impl Locking {
         Self { vault, seen: 0, turning: None, again: None, founding: None, asked: false }
     }
 
-    /// When to look although nothing is heard.
+    /// The earliest timer deadline.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.again
     }
 
-    /// How the files were written, once they are.
+    /// Polls the background write and returns its result once it has finished.
     fn turned(&mut self, now: Time) -> Option<Result<Turned, VaultError>> {
         if !self.turning.as_ref()?.is_finished() {
             self.again = Some(now + LOOK);
@@ -61,42 +62,39 @@ impl Locking {
         self.turning.take().map(smol::block_on)
     }
 
-    /// Waits for the files: who removes them must come behind who writes them.
+    /// Waits for the background write, which must finish before the files are removed.
     fn settle(&mut self) {
         if let Some(Err(err)) = self.turning.take().map(smol::block_on) {
             log::warn!("cannot seal the keys of this manager: {}", chain::text(&err));
         }
     }
 
-    /// A new cluster is to have this key, and has it not yet, or its files are not sealed.
+    /// Whether a new cluster's key is not yet in the store, or the files are still being encrypted.
     pub(super) fn is_founding(&self) -> bool {
         self.founding.is_some() || self.turning.is_some()
     }
 
-    /// A new cluster has this key.
+    /// Sets a new cluster's unlock key.
     pub(super) fn found(&mut self, key: Option<UnlockKey>) {
         self.founding = key;
     }
 }
 
-/// The brain ends, and what comes next may remove the files.
+/// Waits for the background write, since the files may be removed after the event loop exits.
 impl Drop for Locking {
     fn drop(&mut self) {
         self.settle();
     }
 }
 
-/// A key that nobody has had before.
-///
-/// # Errors
-/// When the kernel gives no random numbers.
+/// Generates a random unlock key.
 pub(super) fn new_key() -> Result<UnlockKey, Failure> {
     let bytes = entropy::bytes32();
     bytes.map(UnlockKey).map_err(|err| Failure::Host(format!("cannot make an unlock key: {err}")))
 }
 
 impl Brain {
-    /// What the store says of the lock is done; a new cluster's key is put there.
+    /// Applies the store's autolock setting, or writes a new cluster's key to the store.
     pub(super) fn look_at_lock(&mut self, now: Time) {
         if let Some(turned) = self.lock.turned(now) {
             self.lock_turned(now, turned);
@@ -128,7 +126,7 @@ impl Brain {
             Ok(Turned::Nothing) => {}
             Ok(Turned::On) => {
                 log::info!("this manager locks itself: it needs the unlock key after a restart");
-                // The one there is was on the disk in plain.
+                // The current private key has been on disk in plaintext, so replace it.
                 self.node.links.renew();
             }
             Ok(Turned::Rotated) => log::info!("this manager has another unlock key"),
@@ -142,7 +140,7 @@ impl Brain {
 
     /// Puts the key of a new cluster into its store.
     fn found_lock(&mut self) {
-        // Behind the trust, which it is a part of.
+        // Written after the cluster's trust, to which it belongs.
         let now = self.clock.mono();
         let waits = self.lead.as_ref().is_none_or(|lead| lead.rotation.waits(now));
         if waits || self.issuer.is_none() || self.lock.asked {
@@ -158,7 +156,7 @@ impl Brain {
         }
     }
 
-    /// The key of a new cluster is in the store, or could not be put there.
+    /// Handles the result of writing a new cluster's key to the store.
     pub(super) fn lock_written(&mut self, done: bool) {
         self.lock.asked = done;
         let now = self.clock.mono();
@@ -167,7 +165,7 @@ impl Brain {
         }
     }
 
-    /// This node is a manager no more.
+    /// Decrypts this node's keys permanently because it is no longer a manager.
     pub(super) fn give_up_lock(&mut self) {
         self.lock.settle();
         (self.lock.seen, self.lock.again) = (0, None);
@@ -176,7 +174,7 @@ impl Brain {
         }
     }
 
-    /// The key of all managers.
+    /// The cluster's unlock key, or `None` if autolock is off.
     pub(super) fn unlock_key(&self) -> Result<Option<UnlockKey>, Failure> {
         let seat = self.node.seat.as_ref().ok_or(Failure::NotManager)?;
         match seat.manager.store().resource_named(RESOURCE_KIND, RESOURCE_NAME) {
@@ -187,12 +185,12 @@ impl Brain {
         }
     }
 
-    /// Why this node cannot be unlocked.
+    /// The error for `unlock` on a node that is not locked.
     pub(super) fn not_locked(&self) -> Failure {
         if self.node.seat.is_some() { Failure::NotLocked } else { Failure::NotManager }
     }
 
-    /// A user wants the lock to be another one.
+    /// Handles a request to turn autolock on or off or to rotate the key.
     pub(super) fn change_lock(
         &mut self,
         change: LockChange,

@@ -1,11 +1,12 @@
-//! The one thread that writes the log: every batch is one write and one fdatasync.
+//! The thread that writes the Raft log. Each batch costs one write and one fdatasync.
 //!
-//! Requests queue without a bound of their own: the manager bounds its entries in flight. Whatever
-//! is queued when the thread comes round is written as one batch.
+//! The queue is unbounded because the manager limits its entries in flight. Everything queued when
+//! the thread wakes is written as one batch.
 //!
-//! **Invariant:** after a refusal nothing is written until the brain says [`Write::Resume`]. What was
-//! queued before builds on entries that are not there, and the manager proposes other entries with
-//! the same indexes: an event could not tell which of them it means.
+//! **Invariant:** after a failed write, no batch is written until the event loop sends
+//! [`Write::Resume`]. Batches queued before then depend on entries that were not written, and the
+//! manager will propose different entries with the same indexes, so an acknowledgement would be
+//! ambiguous.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -21,29 +22,29 @@ use crate::logic::raft::codec;
 use crate::logic::raft::io::{self as raft, Snapshot, Ticket};
 use crate::model::wire::LogRecord;
 
-/// What the brain wants of the log.
+/// A request to the log thread.
 #[derive(Debug)]
 pub(super) enum Write {
-    /// Make these durable, in order.
+    /// Persist these writes in order.
     Batch(Vec<Persist>),
-    /// Save this snapshot and drop the log below it.
+    /// Save this snapshot and compact the log up to it.
     Snapshot(Snapshot),
-    /// The cluster's feature level, for what is written from here on.
+    /// Set the cluster's feature level for subsequent writes.
     FeatureLevel(u32),
-    /// The manager knows of the refusal: what comes from here on follows what is on the disk.
+    /// The manager has handled the failed write, so subsequent writes follow what is on disk.
     Resume,
 }
 
-/// One write of the manager.
+/// One write requested by the manager.
 #[derive(Debug)]
 pub(super) struct Persist {
     pub(super) ticket: Ticket,
     pub(super) write: raft::Write,
-    /// The reserve is given up for it on a full disk.
+    /// Whether the write may use the reserved space when the disk is full.
     pub(super) urgent: bool,
 }
 
-/// The thread's end in the brain. Dropping it lets the thread finish what is queued and end.
+/// The event loop's handle to the log thread. Dropping it lets the thread drain its queue and exit.
 #[derive(Debug)]
 pub(super) struct LogThread {
     writes: Option<Sender<Write>>,
@@ -52,7 +53,6 @@ pub(super) struct LogThread {
 }
 
 impl LogThread {
-    /// Starts the thread.
     pub(super) fn start(wal: Wal, dir: PathBuf, events: Events<Event>) -> std::io::Result<Self> {
         let (writes, queue) = channel();
         let thread = Builder::new()
@@ -62,7 +62,7 @@ impl LogThread {
         Ok(Self { writes: Some(writes), feature_level: 0, thread: Some(thread) })
     }
 
-    /// Queues a write; answered by an [`Event`].
+    /// Queues a request. The result arrives as an [`Event`].
     pub(super) fn write(&self, write: Write) {
         if let Some(writes) = &self.writes
             && writes.send(write).is_err()
@@ -71,7 +71,7 @@ impl LogThread {
         }
     }
 
-    /// The cluster's feature level, for what is queued from here on.
+    /// Sets the cluster's feature level for subsequent writes.
     pub(super) fn set_feature_level(&mut self, level: u32) {
         if std::mem::replace(&mut self.feature_level, level) != level {
             self.write(Write::FeatureLevel(level));
@@ -133,11 +133,11 @@ fn run(wal: Wal, dir: &Path, queue: &Receiver<Write>, events: &Events<Event>) {
 
 struct Writer {
     wal: Wal,
-    /// A batch was refused and the manager has yet to hear of it.
+    /// A batch failed and the manager has not acknowledged that yet.
     refused: bool,
 }
 
-/// Writes that go to the disk together: all of them are durable, or none.
+/// Writes that are persisted atomically.
 #[derive(Default)]
 struct Group {
     first: Ticket,
@@ -162,7 +162,8 @@ impl Writer {
                     for entry in &entries {
                         match codec::to_record(entry) {
                             Ok(record) => records.push(LogRecord::Entry(record)),
-                            // Checked when it was proposed or received.
+                            // Not expected: the entry was validated when it was proposed or
+                            // received.
                             Err(error) => {
                                 self.refused = true;
                                 let reason = error.to_string();
@@ -211,7 +212,7 @@ impl Writer {
         told
     }
 
-    /// Writes a group; false when the disk refused it.
+    /// Writes a group. Returns false if the write failed.
     fn append(&mut self, group: Group, told: &mut Vec<Event>) -> bool {
         let Group { first, last, records, urgent, .. } = group;
         let wal = &mut self.wal;

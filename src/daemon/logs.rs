@@ -1,9 +1,8 @@
-//! Logs of tasks, wherever they run: read here for a user or for another manager, or asked of the
-//! task's node.
+//! Readers for task logs, both local and streamed from another node.
 //!
-//! Reading blocks, so it is done on threads of the API or of the pool. Each reader holds one line of
-//! each log; what comes from another node waits in a channel of few batches, so that a slow client
-//! slows the node down and fills nobody's memory.
+//! Reads block, so they run on API or pool threads. A local reader buffers one line per log. Remote
+//! lines pass through a channel of a few batches, so a slow client applies backpressure to the
+//! remote node and memory stays bounded.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,37 +16,36 @@ use crate::host::runtime::logs::{LogLine, LogNext, LogQuery, LogReader};
 use crate::host::runtime::{Runtime, RuntimeError};
 use crate::model::peer::{AskedLogs, TaskLine};
 
-/// Batches of another node's lines that wait for the client.
+/// Number of remote batches buffered for the client.
 pub(super) const BATCHES_MAX: usize = 4;
 
-/// Bytes of text after which a batch is sent.
+/// A batch is sent once it has this many bytes of text.
 const BATCH_BYTES: usize = 64 << 10;
 
-/// Lines after which it is.
+/// A batch is sent once it has this many lines.
 const BATCH_LINES_MAX: usize = 512;
 
-/// The longest wait for the first word of another node: look-up, dial, TLS and greeting have ends of
-/// their own well before.
+/// Timeout for a remote node's first response. Lookup, connect, TLS and handshake have their own,
+/// much shorter timeouts.
 const FIRST_WORD_MAX: Duration = Duration::from_secs(20);
 
-/// What a source of lines gives next.
+/// The result of reading the next line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinesNext {
-    /// A line.
     Line(TaskLine),
-    /// Nothing new within the time.
+    /// No new line arrived before the timeout.
     Idle,
-    /// There will be no more.
+    /// All logs have ended.
     End,
 }
 
-/// Why a log cannot be read, or not to its end. `Display` is for the user.
+/// Why reading logs failed. `Display` gives the user-facing message.
 #[derive(Debug, thiserror::Error)]
 pub enum LogsError {
-    /// A file of this node.
+    /// A local log file could not be read.
     #[error(transparent)]
     Read(#[from] RuntimeError),
-    /// The other node, in words.
+    /// The remote node failed or is unreachable.
     #[error("{0}")]
     Node(String),
 }
@@ -62,15 +60,12 @@ pub struct LocalLogs {
 struct Open {
     task: TaskId,
     reader: LogReader,
-    /// Its next line.
+    /// The buffered next line.
     ahead: Option<LogLine>,
 }
 
 impl LocalLogs {
     /// Opens the logs.
-    ///
-    /// # Errors
-    /// When one of them cannot be read.
     pub fn open(runtime: &Runtime, asked: &AskedLogs) -> Result<Self, LogsError> {
         let query = LogQuery {
             follow: asked.follow,
@@ -85,10 +80,7 @@ impl LocalLogs {
         Ok(Self { open: open.collect::<Result<_, LogsError>>()? })
     }
 
-    /// The oldest line that is there; waits up to `wait` for one while a log may still grow.
-    ///
-    /// # Errors
-    /// When a log cannot be read.
+    /// Returns the oldest available line. Waits up to `wait` for one if a log may still grow.
     pub fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
         if !self.read_ahead(Duration::ZERO)? && !self.read_ahead(wait)? {
             return Ok(if self.open.is_empty() { LinesNext::End } else { LinesNext::Idle });
@@ -102,7 +94,7 @@ impl LocalLogs {
         }))
     }
 
-    /// Reads a line of each log that has none ahead. True when there is one.
+    /// Buffers the next line of each log. Returns whether any line is buffered.
     fn read_ahead(&mut self, mut wait: Duration) -> Result<bool, LogsError> {
         let (mut found, mut at) = (false, 0);
         while let Some(open) = self.open.get_mut(at) {
@@ -115,7 +107,7 @@ impl LocalLogs {
                         continue;
                     }
                 }
-                // One wait is enough; the others are only looked at.
+                // Wait on the first log only, and poll the others.
                 wait = Duration::ZERO;
             }
             found |= open.ahead.is_some();
@@ -124,7 +116,7 @@ impl LocalLogs {
         Ok(found)
     }
 
-    /// What is there now, up to a batch, after a wait of up to `wait` for the first line.
+    /// Reads up to one batch of available lines, waiting up to `wait` for the first.
     pub(super) fn batch(&mut self, wait: Duration) -> Result<Batch, LogsError> {
         let (mut lines, mut bytes, mut wait) = (Vec::new(), 0, wait);
         while bytes < BATCH_BYTES && lines.len() < BATCH_LINES_MAX {
@@ -142,7 +134,7 @@ impl LocalLogs {
     }
 }
 
-/// Lines in order of their time.
+/// Lines in timestamp order.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) lines: Vec<TaskLine>,
@@ -152,23 +144,23 @@ pub(super) struct Batch {
 /// What follows a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Then {
-    /// There is more already.
+    /// More lines are available.
     #[default]
     More,
-    /// Nothing for now.
+    /// No more lines for now.
     Idle,
-    /// Nothing any more.
+    /// All logs have ended.
     Over,
 }
 
-/// What another node says.
+/// A message in a remote log stream.
 #[derive(Debug)]
 pub(super) enum Said {
-    /// Lines in order of their time; none when there are no more for now.
+    /// Lines in timestamp order. Empty if there are no more for now.
     Lines(Vec<TaskLine>),
     /// All logs have ended.
     Over,
-    /// It cannot be reached, or not any more.
+    /// The node is unreachable or the connection failed.
     Failed(String),
 }
 
@@ -177,7 +169,7 @@ pub(super) enum Said {
 pub struct RemoteLogs {
     said: Receiver<Said>,
     lines: VecDeque<TaskLine>,
-    /// All that had been written when it was asked is here: from now on lines are news.
+    /// Whether the backlog has been received, so that further lines are live.
     is_live: bool,
 }
 
@@ -186,11 +178,11 @@ impl RemoteLogs {
         Self { said, lines: VecDeque::new(), is_live: false }
     }
 
-    /// The next line. Until the node has told all that it had when it was asked, waits for it, so
-    /// that lines can be merged with those of other nodes; then up to `wait`.
+    /// Returns the next line. Waits for the node's backlog, so that it can be merged with those of
+    /// other nodes; after that, waits up to `wait`.
     ///
     /// # Errors
-    /// When the node cannot be reached, or not any more.
+    /// If the node is unreachable or the connection fails.
     pub fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
         let until = Instant::now() + if self.is_live { wait } else { FIRST_WORD_MAX };
         loop {
@@ -211,7 +203,7 @@ impl RemoteLogs {
         }
     }
 
-    /// What is said next; none when nothing is until then.
+    /// Receives the next message, or `None` if there is none by `until`.
     fn hear(&self, until: Instant) -> Option<Said> {
         match self.said.try_recv() {
             Ok(said) => return Some(said),
@@ -234,7 +226,7 @@ fn closed() -> Said {
     Said::Failed("the daemon's connections are busy".to_owned())
 }
 
-/// In words, for another node.
+/// Formats an error for sending to another node.
 pub(super) fn text(err: &LogsError) -> String {
     chain::text(err)
 }

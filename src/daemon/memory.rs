@@ -1,35 +1,36 @@
-//! How much memory each node uses, told by gossip: among nodes that are alike, a new task goes to the
-//! one that uses least.
+//! Shares each node's memory usage through gossip. Among otherwise equal nodes, the scheduler
+//! prefers the one with the lowest usage.
 //!
-//! It is a hint and told in tenths, so that nothing is said while little changes.
+//! The value is only a hint. It is in tenths, so that small changes cause no traffic.
 
 use super::brain::Brain;
 use crate::base::time::{Span, Time};
 use crate::logic::manager::io::Input;
 
-/// Between two looks.
+/// Sampling interval.
 const AGAIN: Span = Span::from_secs(60);
 
-/// Value: tenths of the memory that are in use.
+/// Gossip entry: memory in use, in tenths of the total.
 const MEMORY: &str = "memory";
 
-/// What this node has told.
+/// The memory usage that this node last published.
 #[derive(Debug, Default)]
 pub(super) struct Told {
-    /// When to look again; `None` while there is nobody to tell.
+    /// When to sample next. `None` until gossip has started.
     pub(super) at: Option<Time>,
     tenths: Option<u8>,
 }
 
 impl Told {
-    /// Gossip has just started and knows nothing.
+    /// The state after gossip has started, with nothing published yet.
     pub(super) const fn begin(now: Time) -> Self {
         Self { at: Some(now), tenths: None }
     }
 }
 
 impl Brain {
-    /// Says how much is used here; a leader takes what all others say.
+    /// Publishes this node's usage when due. The leader also passes every node's usage to its
+    /// manager.
     pub(super) fn look_at_memory(&mut self, now: Time) {
         if self.gossip.memory.at.is_none_or(|at| now < at) {
             return;
@@ -51,7 +52,7 @@ impl Brain {
     }
 }
 
-/// Tenths of the memory that programs could not have, of the text of `/proc/meminfo`.
+/// Computes the unavailable share of memory, in tenths, from the contents of `/proc/meminfo`.
 fn used(text: &str) -> Option<u8> {
     let value = |name: &str| -> Option<u64> {
         let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_is_told_in_tenths() {
+    fn memory_usage_is_computed_in_tenths() {
         let text = "MemTotal:        1000 kB\nMemFree:    1 kB\nMemAvailable:     250 kB\n";
         assert_eq!(used(text), Some(7));
         for text in ["", "MemTotal: 0 kB\nMemAvailable: 0 kB\n", "MemTotal: x kB"] {

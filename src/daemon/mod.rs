@@ -1,8 +1,8 @@
-//! Wiring: start order, loops, shutdown.
+//! The daemon: startup, event loops and shutdown.
 //!
-//! [`run`] is the daemon's whole life: options, lock, host parts, the API, then the brain's loop on
-//! the main thread. Which threads there are is told in `ARCHITECTURE.md`. A stop leaves containers
-//! and proxy running; only `leave` removes them.
+//! [`run`] parses the options, locks the data root, opens the host components, starts the API and
+//! runs the event loop on the main thread. `ARCHITECTURE.md` lists the threads. Stopping the daemon
+//! leaves containers and the proxy running; only `leave` removes them.
 
 mod acts;
 mod asking;
@@ -70,11 +70,11 @@ use crate::base::chain;
 use crate::host;
 use crate::host::vault::{Found, Locked, Vault};
 
-/// Events that may wait for the brain; a sender on a thread of its own waits beyond that, an API
-/// thread is told that the daemon is busy.
+/// Capacity of the event queue. When it is full, internal threads block and API requests fail as
+/// busy.
 const EVENTS_MAX: usize = 4_096;
 
-/// Why the daemon could not start or go on; its text and causes are printed once, at the end.
+/// A fatal error. It is printed with its causes once, when the daemon exits.
 #[derive(Debug, thiserror::Error)]
 #[error("{doing}")]
 pub struct Fatal {
@@ -84,7 +84,7 @@ pub struct Fatal {
 }
 
 impl Fatal {
-    /// With what was being done and why it failed.
+    /// Wraps an error with a description of the failed operation.
     pub fn new(
         doing: impl Into<String>,
         source: impl std::error::Error + Send + Sync + 'static,
@@ -97,14 +97,14 @@ impl Fatal {
     }
 }
 
-/// Starts the API on a socket, with a second socket behind it that only root sees; `main` hands it
-/// in, since the daemon does not know the API. What it gives back ends the API.
+/// Starts the API on a socket, backed by a second, root-only socket, and returns a function that
+/// stops it. Supplied by `main` because the daemon does not depend on the API.
 pub type StartApi = fn(Handle, &Path, &Path) -> Result<StopApi, Fatal>;
 
-/// Ends the API.
+/// Stops the API.
 pub type StopApi = Box<dyn FnOnce()>;
 
-/// Runs a daemon in the foreground until it is told to stop.
+/// Runs the daemon in the foreground until it is stopped.
 #[must_use]
 pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
     let options = match Options::parse(args) {
@@ -119,7 +119,8 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
     if let Some(file) = &options.clock_offset {
         host::clock::set_wrong_by(file.clone());
     }
-    // As Docker's: with that of a hardened shell, nobody but root would see a container's files.
+    // Use Docker's umask. With one inherited from a hardened shell, only root could read a
+    // container's files.
     umask(Mode::from_bits_truncate(0o022));
     host::log::init();
     match serve(&options, start_api) {
@@ -181,7 +182,8 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// The unit that starts this daemon may be an older release's.
+/// Updates the daemon's systemd unit in the background, since an older release may have installed
+/// it.
 fn follow_release() {
     let renew = || {
         if let Err(err) = host::systemd::renew() {
@@ -195,7 +197,7 @@ fn follow_release() {
     }
 }
 
-/// Takes back what was made of a swarm that the node cannot be in.
+/// Removes the swarm state after the node failed to start.
 fn give_up(host: &Host, fatal: &Fatal) -> Failure {
     if let Err(err) = host.remove_swarm() {
         log::error!("{} (the next start tries again)", chain::text(&err));
@@ -203,7 +205,7 @@ fn give_up(host: &Host, fatal: &Fatal) -> Failure {
     Failure::Host(chain::text(fatal))
 }
 
-/// Ends the node's threads; where the machine goes down, what runs before that.
+/// Stops the node's threads. At host shutdown, stops its containers first.
 async fn stop(
     host: &Host,
     mut node: brain::Node,
@@ -218,16 +220,16 @@ async fn stop(
     Ok(())
 }
 
-/// The node as its files leave it, and who has just asked for it.
+/// The result of starting the node.
 enum Begun {
     Node(Box<Brain>),
-    /// It is a manager that waits for its unlock key.
+    /// The node is a manager that is waiting for its unlock key.
     Locked(Locked),
-    /// It could not, and who asked for it is told.
+    /// The node failed to start, and the pending `init` or `join` has received the error.
     Refused,
 }
 
-/// Starts the node; one that was asked for is answered.
+/// Starts the node and completes a pending `init` or `join`.
 async fn begin(
     host: &Arc<Host>,
     shared: &Arc<Shared>,
@@ -260,7 +262,8 @@ async fn begin(
             Ok(Begun::Node(Box::new(brain)))
         }
         (Ok(brain), None) => Ok(Begun::Node(Box::new(brain))),
-        // Who has just asked for a swarm is told; a daemon that was in one cannot go on.
+        // A failure after `init` or `join` is returned to the caller. For an existing node it is
+        // fatal.
         (Err(fatal), Some(how)) => {
             if matches!(how, Entry::Joined { .. }) {
                 host.withdraw().await;
@@ -272,7 +275,7 @@ async fn begin(
     }
 }
 
-/// From swarm to none and back, until the daemon is told to stop.
+/// Alternates between being in a swarm and waiting to enter one, until the daemon is stopped.
 async fn lives(
     host: &Arc<Host>,
     shared: &Arc<Shared>,

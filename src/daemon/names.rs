@@ -1,9 +1,10 @@
-//! Looks for nodes by their host names when this manager has started and does not hear them: where all
-//! were off and all have come back with new addresses, none is where the others look.
+//! Looks up nodes by hostname when a manager has started and gossip cannot reach them. This
+//! recovers a cluster whose nodes were all powered off and came back with new addresses.
 //!
-//! Managers know the names, and who is found is called by gossip. So a worker hears where managers are.
-//! What answers has to open what is sealed, and proves itself by its certificate later: a name, as an
-//! address, is only where to look. It ends when all nodes are heard, until the next start.
+//! Managers know the hostnames and contact the resolved addresses through gossip, which also tells
+//! workers where the managers are. A name is only a hint: the peer must have the gossip key, and
+//! later authenticates with its certificate. Lookups stop once all nodes are alive, until the next
+//! start.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,37 +13,36 @@ use super::brain::Brain;
 use crate::base::time::{Span, Time};
 use crate::host::address;
 
-/// After a start: who is still where it was is heard by then.
+/// Delay before the first lookup. Nodes that kept their address are found by then.
 const FIRST: Span = Span::from_secs(10);
 
-/// Between two looks, at first; the wait doubles, for a node may be off for ever.
+/// Initial interval between lookups. It doubles, since a node may be off permanently.
 const WAIT_MIN: Span = Span::from_secs(20);
 
-/// The longest.
 const WAIT_MAX: Span = Span::from_secs(3_600);
 
-/// Names that are looked up at once.
+/// Maximum number of names per lookup.
 const NAMES_MAX: usize = 64;
 
-/// What is known of it.
+/// The state of the hostname lookups.
 #[derive(Debug, Default)]
 pub(super) struct Names {
-    /// The next look.
+    /// When to look up next.
     pub(super) at: Option<Time>,
     wait: Span,
-    /// Where nodes of these names are now.
+    /// The addresses from the last lookup.
     pub(super) found: Vec<IpAddr>,
 }
 
 impl Names {
-    /// Gossip has started.
+    /// Schedules the first lookup after gossip has started.
     pub(super) fn begin(&mut self, now: Time) {
         (self.at, self.wait) = (Some(now + FIRST), WAIT_MIN);
     }
 }
 
 impl Brain {
-    /// Has the names of nodes looked up that are not heard, when that is due.
+    /// When due, looks up the hostnames of nodes that are not alive in gossip.
     pub(super) fn look_for_names(&mut self, now: Time) {
         if self.gossip.names.at.is_none_or(|at| at > now) {
             return;
@@ -65,7 +65,7 @@ impl Brain {
         self.gossip.names.wait = Span(wait.0.saturating_mul(2)).min(WAIT_MAX);
     }
 
-    /// Machines of these names are there; some may be this one.
+    /// Handles a lookup result, ignoring this host's own addresses.
     pub(super) fn found_names(&mut self, mut found: Vec<IpAddr>) {
         found.retain(|ip| !address::is_own(*ip));
         if self.gossip.names.found != found {

@@ -1,5 +1,5 @@
-//! The host parts of one daemon, and the life of a node in a swarm: made and left. How it is started is
-//! beside, in `starting`.
+//! The daemon's host components, and the creation and removal of a node's swarm state. Starting a
+//! node is in `starting`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use crate::host::runtime::{Runtime, RuntimeConfig};
 use crate::host::sealed_copies::SealedCopies;
 use crate::host::{cgroup_home, entropy, failpoint};
 
-/// The longest that the proxy may take to start and to take a table.
+/// Timeout for the proxy to start or to apply a routing table.
 const PLANE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What a daemon holds whether or not it is in a swarm.
+/// The components that a daemon has whether or not it is in a swarm.
 #[derive(Debug)]
 pub(super) struct Host {
     pub(super) facts: Facts,
@@ -44,14 +44,15 @@ pub(super) struct Host {
     pub(super) sealed: Arc<SealedCopies>,
     pub(super) plane: DataplaneConfig,
     pub(super) clock: Clock,
-    /// Whether this process has found or made a node's identity: what lies there is of its own past.
+    /// Whether this process found an identity at startup or created one, and so owns the swarm
+    /// state on disk.
     had_swarm: AtomicBool,
     // Held for the whole life of the process.
     _locks: [RootLock; 2],
 }
 
 impl Host {
-    /// Takes the data root and opens everything that a node needs.
+    /// Locks the data and exec roots and opens the host components.
     pub(super) fn open(options: &Options) -> Result<Self, Fatal> {
         if !nix::unistd::geteuid().is_root() {
             return Err(Fatal::told("the daemon needs root (sudo skep daemon)"));
@@ -64,7 +65,8 @@ impl Host {
         if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
             return Err(Fatal::told("the data root and the exec root must be two folders"));
         }
-        // Before anything in them is touched: another daemon's containers hang on both.
+        // Lock before touching their contents, since another daemon's containers may depend on
+        // both.
         let lock = |what, path| {
             RootLock::take(what, path)
                 .map_err(|err| Fatal::new(format!("cannot take the {what} root"), err))
@@ -124,18 +126,18 @@ impl Host {
         })
     }
 
-    /// Takes away what a daemon that is in no swarm has put into the kernel.
+    /// Removes the kernel network state of a daemon that is not in a swarm.
     pub(super) fn close(&self) {
         if let Err(err) = self.net.teardown_all() {
             log::warn!("cannot remove the packet rules: {}", chain::text(&err));
         }
     }
 
-    /// Removes what a swarm that this node is in no more has left here. `leaving`: a removal was begun
-    /// and not finished.
+    /// Removes leftovers of a swarm that this node is no longer in. `leaving` means that a `leave`
+    /// was interrupted.
     ///
     /// # Errors
-    /// When there is a log and nothing tells whose: removing it is for somebody who knows.
+    /// If there is a Raft log but no identity. Only an operator can decide to remove it.
     pub(super) fn sweep(&self, leaving: bool) -> Result<(), Fatal> {
         let raft = self.data.raft();
         if !leaving && std::fs::read_dir(&raft).is_ok_and(|mut files| files.next().is_some()) {
@@ -158,7 +160,7 @@ impl Host {
         Ok(())
     }
 
-    /// Makes this node the first of a new cluster.
+    /// Creates the identity of a new cluster's first node.
     pub(super) fn make_identity(&self, request: &InitRequest) -> Result<Identity, Failure> {
         request.certificate_life.map_or(Ok(()), check_life)?;
         let (advertise, listen) = identity::addresses(request).map_err(Failure::Invalid)?;
@@ -174,7 +176,7 @@ impl Host {
             listen,
             leaving: false,
         };
-        // Those of a join that was cut short are not of this cluster.
+        // Credentials left by an interrupted join belong to another cluster.
         papers::remove(&self.data).map_err(|err| {
             Failure::Host(format!("cannot remove an old certificate: {}", chain::text(&err)))
         })?;
@@ -182,7 +184,7 @@ impl Host {
         Ok(made)
     }
 
-    /// Makes the node's identity durable.
+    /// Persists the node's identity.
     pub(super) fn keep_identity(&self, made: &Identity) -> Result<(), Failure> {
         self.had_swarm.store(true, Ordering::Relaxed);
         made.write(self.data.path()).map_err(|err| {
@@ -190,9 +192,9 @@ impl Host {
         })
     }
 
-    /// Ends a removal that has failed so far, before there is a new swarm: the old one's log must not
-    /// become that of the new one. A swarm that was not there when this process began is not its own to
-    /// remove: the disk that has it was mounted later.
+    /// Completes a failed cleanup before entering a new swarm, which must not inherit the old log.
+    /// Refuses if the identity appeared after this process started: its disk was mounted late, and
+    /// that swarm must not be removed.
     pub(super) fn end_last_swarm(&self) -> Result<(), Failure> {
         let path = Identity::path(self.data.path());
         if !path.exists() {
@@ -209,8 +211,9 @@ impl Host {
         self.remove_swarm().map_err(|err| Failure::Host(chain::text(&err)))
     }
 
-    /// Ends a node that leaves, its threads by `others`, and removes everything of it; answers who asked for that. From the
-    /// mark on, a start that finds it goes on with the removal; on a full disk there may be no mark.
+    /// Leaves the swarm: stops the node's threads by calling `others`, removes its state and
+    /// responds to the request. Once the `leaving` flag is persisted, the next start resumes an
+    /// interrupted cleanup. On a full disk the flag may not be written.
     pub(super) async fn leave(
         &self,
         mut acts: Acts,
@@ -223,7 +226,7 @@ impl Host {
         if let Err(err) = identity.write(self.data.path()) {
             log::warn!("cannot mark the node as leaving: {}", chain::text(&err));
         }
-        // What is being made would be made behind the removal's back.
+        // Stop running actions first, or they could create resources during the cleanup.
         acts.give_up(events).await;
         others();
         let removed = self.remove_swarm();
@@ -236,11 +239,11 @@ impl Host {
         }
     }
 
-    /// Removes containers, networks, ports and state of the swarm; volumes and images stay, as they
-    /// do in Docker. May be cut short and begun again.
+    /// Removes the swarm's containers, networks, ports and state. Volumes and images remain, as in
+    /// Docker. Safe to interrupt and repeat.
     pub(super) fn remove_swarm(&self) -> Result<(), Fatal> {
         self.forget_known();
-        // Behind the removal nothing may be written.
+        // Flush pending writes so that none lands after the removal.
         self.files.finish();
         self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
         let tasks = records::folders(&self.data)
@@ -263,7 +266,7 @@ impl Host {
             .map_err(|err| Fatal::new("cannot remove the fence", err))?;
         papers::remove(&self.data)
             .map_err(|err| Fatal::new("cannot remove the certificate", err))?;
-        // Last: without it, the node is in no swarm.
+        // Removed last, because without it the node is not in a swarm.
         crate::host::disk::ledger::remove(&Identity::path(self.data.path()))
             .map_err(|err| Fatal::new("cannot remove the identity", err))
     }
@@ -280,12 +283,12 @@ fn arm_failpoint(options: &Options) -> Result<(), Fatal> {
 }
 
 impl Node {
-    /// Ends the threads; what is queued for the log is written. Containers and proxy go on.
+    /// Flushes the log and stops the threads. Containers and the proxy keep running.
     pub(super) fn stop(self) {
         self.parts().1();
     }
 
-    /// What is needed until the end, and what ends the threads.
+    /// Splits the node into its action executor and a function that stops its threads.
     pub(super) fn parts(self) -> (Acts, impl FnOnce()) {
         let Self { seat, plane, links, acts, .. } = self;
         let stop = move || {
@@ -299,7 +302,7 @@ impl Node {
     }
 }
 
-/// Removes what is in a folder.
+/// Removes the contents of a directory.
 pub(super) fn empty(folder: &std::path::Path) -> Result<(), Fatal> {
     let failed = |err| Fatal::new(format!("cannot empty {}", folder.display()), err);
     let entries = match std::fs::read_dir(folder) {
@@ -314,7 +317,7 @@ pub(super) fn empty(folder: &std::path::Path) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Names the file that this process runs, so that a proxy of another one is taken over from.
+/// Identifies this executable, so that a proxy from a different build is replaced.
 fn build(exe: &std::path::Path) -> Result<String, Fatal> {
     use std::os::unix::fs::MetadataExt;
     let file =

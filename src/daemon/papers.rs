@@ -1,7 +1,8 @@
-//! The cluster's trust as managers use it, and the files of it that a node keeps.
+//! Certificate issuance from the cluster's trust (root CA and join secrets), and the node's files
+//! for manager addresses and gossip state.
 //!
-//! A leader that finds none in the store makes it ([`new_trust`]); from then on it is what the store
-//! says. A node's own certificate is in a file of its own, and so is where managers were reached.
+//! A leader that finds no trust in the store creates it with [`new_trust`]; from then on the store
+//! is authoritative. A node's own certificate and the manager addresses are in separate files.
 
 use std::path::PathBuf;
 
@@ -22,31 +23,31 @@ use crate::model::peer::{Certified, MANAGERS_MAX, ManagerAddress};
 use crate::model::validity::{CERTIFICATE_LIFE, Times, Validity};
 use crate::model::wire::Kind;
 
-/// Version of the file of managers.
+/// Format version of the manager addresses file.
 const MANAGERS_VERSION: u16 = 1;
 
-/// Dates of certificates have whole seconds.
+/// The resolution of certificate timestamps.
 const SECOND: Span = Span::from_secs(1);
 
-/// Version of the file of gossip's keys.
+/// Format version of the gossip file.
 const GOSSIP_KEYS_VERSION: u16 = 1;
 
-/// The cluster's trust, with its root's key ready to sign.
+/// The cluster's trust, with the root key loaded for signing.
 #[derive(Debug)]
 pub(super) struct Issuer {
     pub(super) trust: ClusterTrust,
     authority: Authority,
     digest: RootDigest,
-    /// Version of the resource that it is of.
+    /// The version of the store resource that this was loaded from.
     pub(super) version: u64,
     updated: Wall,
 }
 
 impl Issuer {
-    /// From the store, when there is a newer one than `had`.
+    /// Loads the issuer from the store, unless its version is `had`.
     ///
     /// # Errors
-    /// With a text, when what the store holds cannot be used.
+    /// If the stored trust is invalid.
     pub(super) fn newer(store: &Store, had: Option<u64>) -> Result<Option<Self>, String> {
         let Some(resource) = store.resource_named(RESOURCE_KIND, RESOURCE_NAME) else {
             return Ok(None);
@@ -68,7 +69,7 @@ impl Issuer {
         self.trust.roots.iter().cloned().map(Root::parse).collect()
     }
 
-    /// A certificate for the key of a request.
+    /// Issues a certificate for a CSR.
     pub(super) fn issue(
         &self,
         csr: &[u8],
@@ -76,38 +77,41 @@ impl Issuer {
         role: Role,
         store: &Store,
     ) -> Result<Vec<u8>, PkiError> {
-        // Its date has whole seconds: one more tells it from all that was issued before.
+        // Timestamps have whole seconds, so add one to make this later than all earlier
+        // certificates.
         let base = Wall(self.base(store).0.saturating_add(SECOND.0));
         let validity = Validity::from_base(base, self.trust.life);
         self.authority.issue(&Request::parse(csr)?, node, role, validity)
     }
 
-    /// The time that certificates are issued from: not before anything that the store has.
+    /// The base time for new certificates, which is never before the store's node and trust
+    /// timestamps.
     pub(super) fn base(&self, store: &Store) -> Wall {
         let nodes = store.nodes().map(|node| node.meta.updated);
         let newest = nodes.max().unwrap_or_default().max(self.updated).max(self.renewed_from());
         times(&self.authority, newest).base()
     }
 
-    /// Whether a certificate is to be renewed before its time: another root has issued it, or it is
-    /// not surely newer than what was asked for.
+    /// Whether a certificate needs early renewal: another root issued it, or it may predate the
+    /// last forced renewal.
     pub(super) fn is_stale(&self, certified: &Certified) -> bool {
         certified.root != self.digest || certified.issued <= self.renewed_from()
     }
 
-    /// What was issued until then is to be renewed, and what is issued now is later, whatever the clock
-    /// says: else it would be renewed again and again.
+    /// Certificates issued up to this time must be renewed. New ones are dated later regardless of
+    /// the clock, or they would be renewed in a loop.
     fn renewed_from(&self) -> Wall {
         let since = self.trust.renew_since;
         if since > Wall(0) { Wall(since.0.saturating_add(SECOND.0)) } else { since }
     }
 
-    /// Whether nothing of it has changed for this long, by a wall clock that says something.
+    /// Whether the trust has been unchanged for `age`. False if the wall clock is before the build
+    /// time.
     pub(super) fn is_older(&self, now: Wall, age: Span) -> bool {
         now >= clock::build() && now.0.saturating_sub(self.updated.0) >= age.0
     }
 
-    /// What a machine that is to join says.
+    /// The join token for a role.
     pub(super) fn token(&self, role: Role) -> JoinToken {
         let secret = JoinSecret(self.trust.secret(role));
         JoinToken { root: self.authority.root().digest(), secret }
@@ -123,15 +127,12 @@ fn times(authority: &Authority, newest_in_log: Wall) -> Times {
     }
 }
 
-/// A root for a cluster that has none.
+/// Generates the root CA for a new cluster.
 pub(super) fn new_authority(cluster: ClusterId) -> Result<Authority, PkiError> {
     Authority::generate(cluster, clock::wall().max(clock::build()))
 }
 
-/// All that goes with a new root.
-///
-/// # Errors
-/// When the kernel gives no random numbers.
+/// Creates the trust for a new root, with random join secrets and a gossip key.
 pub(super) fn new_trust(authority: &Authority, life: Span) -> std::io::Result<ClusterTrust> {
     Ok(ClusterTrust {
         roots: vec![authority.root().der().to_vec()],
@@ -146,7 +147,7 @@ pub(super) fn new_trust(authority: &Authority, life: Span) -> std::io::Result<Cl
     })
 }
 
-/// The papers of the manager that makes a cluster.
+/// Issues the credentials of a new cluster's first manager.
 pub(super) fn found(authority: &Authority, node: NodeId) -> Result<Credentials, PkiError> {
     let key = NodeKey::generate()?;
     let validity = Validity::from_base(times(authority, Wall(0)).base(), CERTIFICATE_LIFE);
@@ -159,13 +160,14 @@ fn managers_path(data: &DataRoot) -> PathBuf {
     data.node().join("managers")
 }
 
-/// Where managers were reached last. Empty on a node that made its cluster and is alone in it.
+/// Reads the last known manager addresses. Empty on a node that created its cluster and is alone in
+/// it.
 pub(super) fn read_managers(data: &DataRoot) -> Result<Vec<ManagerAddress>, LedgerError> {
     let kept = ledger::read(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION)?;
     Ok(kept.unwrap_or_default())
 }
 
-/// Keeps where managers are; further ones than [`MANAGERS_MAX`] are left out.
+/// Persists up to [`MANAGERS_MAX`] manager addresses.
 pub(super) fn write_managers(
     data: &DataRoot,
     managers: &[ManagerAddress],
@@ -178,23 +180,23 @@ fn gossip_path(data: &DataRoot) -> PathBuf {
     data.node().join("gossip")
 }
 
-/// What was kept of gossip.
+/// Reads the persisted gossip state.
 pub(super) fn read_gossip(data: &DataRoot) -> Result<Kept, LedgerError> {
     let kept = ledger::read(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION)?;
     Ok(kept.unwrap_or_default())
 }
 
-/// Keeps the keys of gossip, and where others are.
+/// Persists the gossip keys and peer addresses.
 pub(super) fn write_gossip(data: &DataRoot, kept: &Kept) -> Result<(), LedgerError> {
     ledger::write(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, kept)
 }
 
-/// The same where only addresses are new: they may be lost.
+/// Like [`write_gossip`] but without syncing, for when only addresses changed.
 pub(super) fn write_gossip_lazily(data: &DataRoot, kept: &Kept) -> Result<(), LedgerError> {
     ledger::write_lazily(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, kept)
 }
 
-/// Removes papers, keys and addresses.
+/// Removes the credentials, keys and addresses.
 pub(super) fn remove(data: &DataRoot) -> Result<(), LedgerError> {
     ledger::remove(&gossip_path(data))?;
     ledger::remove(&managers_path(data))?;
@@ -207,10 +209,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_issued_anew_is_not_renewed_again_by_a_clock_that_is_behind() {
+    fn reissued_certificate_is_not_stale_when_the_clock_is_behind() {
         let authority = new_authority(ClusterId::new(1)).unwrap();
         let mut trust = new_trust(&authority, CERTIFICATE_LIFE).unwrap();
-        // The leader's clock was ahead when all was to be issued anew.
+        // The leader's clock was ahead when the renewal was forced.
         trust.renew_since = Wall(clock::wall().0 + Span::from_secs(100_000).0 + 999_999);
         let (digest, updated) = (authority.root().digest(), Wall(0));
         let issuer = Issuer { trust, authority, digest, version: 1, updated };

@@ -1,10 +1,11 @@
-//! The one thread that talks to the proxy, and one that notices the proxy's end.
+//! The thread that sends routing tables to the proxy (the data plane), and the thread that detects
+//! the proxy's exit.
 //!
-//! It takes the newest table and drops older ones that wait; the answer names the table's
-//! generation, so an answer stands for all before it. A proxy is started when a first port needs
-//! it. When it cannot be reached, every port of the table is told as refused, with the reason, and
-//! the table is tried again: with the next one, and later and later until it is in force. A proxy that
-//! ends soon after its start is started again with the same patience.
+//! Only the newest queued table is applied. The result carries its generation and so also
+//! acknowledges all earlier ones. The proxy is started when the first port needs it. If it is
+//! unreachable, every port is reported as refused with the reason, and the table is retried with
+//! exponential backoff or when a new one arrives. A proxy that exits soon after starting is
+//! restarted with the same backoff.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
@@ -23,16 +24,15 @@ use crate::logic::worker::io::RefusedPort;
 use crate::model::control::Identity;
 use crate::model::route::{BadRoute, ListenKey, RouteTable};
 
-/// The first wait before a table that could not be put in force is tried again; it doubles.
+/// Initial delay of the exponential backoff.
 const RETRY_MIN: Duration = Duration::from_millis(200);
 
-/// The longest.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// A proxy that lived as long as this did not end because of its start.
+/// A proxy that ran this long is restarted without backoff.
 const SOUND_AFTER: Duration = Duration::from_secs(10);
 
-/// What the thread is told.
+/// A message to the thread.
 #[derive(Debug)]
 enum Told {
     Table {
@@ -40,12 +40,12 @@ enum Told {
         table: Arc<RouteTable>,
     },
     Identity(Identity),
-    /// The proxy with this process id has ended.
+    /// The proxy with this process id exited.
     Ended(u32),
     Finish,
 }
 
-/// The thread's end in the brain.
+/// The event loop's handle to the proxy thread.
 #[derive(Debug)]
 pub(super) struct PlaneThread {
     told: Sender<Told>,
@@ -53,7 +53,6 @@ pub(super) struct PlaneThread {
 }
 
 impl PlaneThread {
-    /// Starts the thread.
     pub(super) fn start(config: DataplaneConfig, events: Events) -> std::io::Result<Self> {
         let (told, queue) = channel();
         let plane = Plane {
@@ -77,8 +76,8 @@ impl PlaneThread {
         Ok(Self { told, thread })
     }
 
-    /// Puts a table in force; answered by [`Event::RoutesApplied`] for it or a newer one.
-    /// What was left out of it is logged.
+    /// Applies a routing table and logs any route that was omitted from it. The result arrives as
+    /// [`Event::RoutesApplied`] for this generation or a newer one.
     pub(super) fn set(&self, generation: u64, table: Arc<RouteTable>, left_out: Option<BadRoute>) {
         if let Some(err) = left_out {
             log::error!("the proxy cannot carry all that is published: {err}");
@@ -88,14 +87,14 @@ impl PlaneThread {
         }
     }
 
-    /// What the node proves itself with to other nodes' proxies from now on.
+    /// Sets the credentials that the proxy uses with other nodes' proxies.
     pub(super) fn identify(&self, identity: Identity) {
         if self.told.send(Told::Identity(identity)).is_err() {
             log::error!("the proxy's thread is gone");
         }
     }
 
-    /// Ends the thread; the proxy goes on with its last table.
+    /// Stops the thread. The proxy keeps running with its last table.
     pub(super) fn finish(self) {
         if self.told.send(Told::Finish).is_err() || self.thread.join().is_err() {
             log::error!("the proxy's thread ended badly");
@@ -108,19 +107,19 @@ struct Plane {
     events: Events,
     told: Sender<Told>,
     dataplane: Option<Dataplane>,
-    /// Process id of the proxy whose end is waited for.
+    /// Process id of the proxy being watched for exit.
     watched: Option<u32>,
     table: Arc<RouteTable>,
-    /// What this node proves itself with to other nodes' proxies.
+    /// The credentials used with other nodes' proxies.
     identity: Option<Identity>,
     generation: u64,
     /// When the proxy was first reached.
     started: Instant,
-    /// When the table is tried again; none while it is in force.
+    /// When to retry the table. `None` while it is fully applied.
     retry: Option<Instant>,
-    /// The wait before that try.
+    /// The next backoff delay.
     wait: Duration,
-    /// Ports that cannot be had, as was logged.
+    /// Ports whose failure has already been logged.
     refused: BTreeSet<ListenKey>,
 }
 
@@ -215,7 +214,8 @@ impl Plane {
         if applied.omitted > 0 {
             log::warn!("{} more ports cannot be opened", applied.omitted);
         }
-        // Whoever has a port may let go of it. Of one without a task here only the log tells.
+        // Retry, since a port in use may be released. For a port without a local task, only the log
+        // shows the error.
         self.retry = (!applied.errors.is_empty()).then(|| Instant::now() + RETRY_MAX);
         for error in applied.errors.iter().filter(|error| !self.refused.contains(&error.key)) {
             log::warn!("{error}");
@@ -224,7 +224,7 @@ impl Plane {
         Ok(applied.errors.iter().map(|error| refused(&error.key, error.to_string())).collect())
     }
 
-    /// Waits for the proxy's end on a thread of its own, which ends with the proxy.
+    /// Spawns a thread that waits for the proxy to exit.
     fn watch(&mut self, pid: Option<u32>) {
         let Some(pid) = pid else { return };
         if self.watched == Some(pid) {

@@ -1,6 +1,6 @@
-//! What the worker remembers of each task, in `tasks/ID/task`: written before anything else of the
-//! task is made, so that whatever is found has an owner, and read when a daemon starts. And the
-//! fence of the newest leader that it heard, in `node/worker`.
+//! The worker's persistent state. Each task has a record in `tasks/ID/task`, which is read at
+//! startup and written before any of the task's resources are created, so that every resource has
+//! an owner. `node/worker` holds the fence of the newest leader seen.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,17 +24,18 @@ const RECORD_VERSION: u16 = 3;
 /// One task's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TaskRecord {
-    /// The task: what is wanted of it, and its end once it has ended.
+    /// The task, with its desired state and, once it has ended, its final status.
     pub(super) task: Task,
-    /// Networks it is on: a node that boots without a manager has them from here.
+    /// The task's networks, stored so that a node can boot without a manager.
     pub(super) networks: Vec<Network>,
-    /// Number among the successors that this worker made itself, while no manager has adopted it.
+    /// For a replacement task that this worker created itself, its sequence number until a manager
+    /// adopts it.
     pub(super) own: Option<u32>,
     /// Fence of the assignment.
     pub(super) fence: Fence,
-    /// Id of the image that its container is made from: keeps it from being pruned.
+    /// Id of the container's image, which protects it from pruning.
     pub(super) image: Digest,
-    /// Boot of the machine in which its container was made.
+    /// The boot in which the container was created.
     pub(super) boot: String,
 }
 
@@ -73,7 +74,8 @@ struct TaskRecordV1 {
 
 impl From<TaskRecordV1> for TaskRecord {
     fn from(old: TaskRecordV1) -> Self {
-        // The only node of its swarm wrote it, and hears of the networks at once.
+        // Only single-node swarms wrote this version, so the networks arrive immediately from the
+        // local manager.
         let (networks, own) = (Vec::new(), None);
         let task = old.task.into();
         Self { task, networks, own, fence: old.fence, image: old.image, boot: old.boot }
@@ -98,36 +100,36 @@ impl TaskRecord {
         record.map(Some).map_err(|source| LedgerError::Decode { path, source })
     }
 
-    /// Makes the record durable. Its folder is there.
+    /// Persists the record. The task's directory must exist.
     pub(super) fn write(&self, data: &DataRoot) -> Result<(), LedgerError> {
         ledger::write(&Self::path(data, self.task.id), Kind::TASK, RECORD_VERSION, self)
     }
 }
 
-/// Version of the fence's file.
+/// Format version of the fence file.
 const FENCE_VERSION: u16 = 1;
 
 fn fence_path(data: &DataRoot) -> PathBuf {
     data.node().join("worker")
 }
 
-/// The fence that was kept; the lowest when none was.
+/// Reads the persisted fence, or the lowest one if there is none.
 pub(super) fn read_fence(data: &DataRoot) -> Result<Fence, LedgerError> {
     let kept = ledger::read(&fence_path(data), Kind::WORKER, FENCE_VERSION)?;
     Ok(kept.unwrap_or_default())
 }
 
-/// Keeps a fence, durably.
+/// Persists the fence.
 pub(super) fn write_fence(data: &DataRoot, fence: Fence) -> Result<(), LedgerError> {
     ledger::write(&fence_path(data), Kind::WORKER, FENCE_VERSION, &fence)
 }
 
-/// Forgets it: another cluster counts anew.
+/// Removes the fence, since another cluster's epochs and terms start over.
 pub(super) fn remove_fence(data: &DataRoot) -> Result<(), LedgerError> {
     ledger::remove(&fence_path(data))
 }
 
-/// Tasks that have a folder, in order. What is no task's is left alone.
+/// Lists the tasks that have a directory, sorted. Ignores other entries.
 pub(super) fn folders(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
     let entries = match std::fs::read_dir(data.tasks()) {
         Ok(entries) => entries,
@@ -144,8 +146,8 @@ pub(super) fn folders(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
     Ok(tasks)
 }
 
-/// The images that tasks are made from, each with the id of one of its tasks. A record that cannot be
-/// read is told: nobody can say which image it needs, so the caller must not remove any.
+/// Returns the images used by tasks, each with the id of one of those tasks. Fails if a record is
+/// unreadable; its image is then unknown, so the caller must not remove any.
 pub(super) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
     let tasks = folders(data).map_err(RecordsError::List)?;
     let mut used = InUse::new();
@@ -161,7 +163,7 @@ pub(super) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
     Ok(used)
 }
 
-/// The tasks of this node, as their records have them.
+/// Reads this node's tasks from their records.
 pub(super) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, RecordsError> {
     let tasks = folders(data).map_err(RecordsError::List)?.into_iter();
     let read = |task| match TaskRecord::read(data, task) {
@@ -171,18 +173,14 @@ pub(super) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, RecordsError> {
     tasks.filter_map(|task| read(task).transpose()).collect()
 }
 
-/// Why it is not known which images are in use.
+/// Why the task records could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecordsError {
-    /// The folder of all tasks.
     #[error("cannot list the task folders")]
     List(#[source] std::io::Error),
-    /// One task's record.
     #[error("cannot read what is known of task {task}")]
     Read {
-        /// Which task.
         task: TaskId,
-        /// Why not.
         #[source]
         source: LedgerError,
     },
@@ -207,9 +205,10 @@ mod tests {
         pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
     }
 
-    /// A difference means that tasks of an older release are lost: make a new version.
+    /// A difference means that an older release's tasks would be lost. Add a new record version
+    /// instead.
     #[test]
-    fn the_frozen_bytes_of_a_record() {
+    fn task_record_encoding_is_stable() {
         let folder = std::env::temp_dir().join(format!("skep-records-{}", std::process::id()));
         let data = DataRoot::prepare(&folder).unwrap();
         let written = record(sample::task(), vec![sample::network()], Some(3));
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_frozen_bytes_of_a_fence() {
+    fn fence_encoding_is_stable() {
         let folder = std::env::temp_dir().join(format!("skep-fence-{}", std::process::id()));
         let data = DataRoot::prepare(&folder).unwrap();
         assert_eq!(read_fence(&data).unwrap(), Fence::default());

@@ -11,7 +11,7 @@ use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 
-/// Lists the tasks of services; unknown ones are told behind the table.
+/// Lists the tasks of services. Unknown services are reported after the table.
 pub fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     let (ids, missing) = resolve(&ctx.client, &args.services)?;
     if !ids.is_empty() {
@@ -32,7 +32,7 @@ pub fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     if missing.is_empty() { Ok(()) } else { Err(CliError::Told) }
 }
 
-/// Ids of the services that are there, and the names of those that are not.
+/// Returns the ids of the services that exist and the names of those that do not.
 fn resolve(client: &Client, names: &[String]) -> Result<(Vec<String>, Vec<String>), CliError> {
     let (mut ids, mut missing) = (Vec::new(), Vec::new());
     for name in names {
@@ -45,7 +45,7 @@ fn resolve(client: &Client, names: &[String]) -> Result<(Vec<String>, Vec<String
     Ok((ids, missing))
 }
 
-/// The user's filters with nodes as ids, and the services.
+/// Builds the task filters: the user's, with node names resolved to ids, plus the services.
 fn filters(client: &Client, args: &Ps, ids: &[String]) -> Result<Filters, CliError> {
     let mut filters = Filters::new(&args.filter);
     for name in filters.take("node") {

@@ -8,7 +8,7 @@ use crate::cli::client::on_the_newest;
 use crate::cli::context::Context;
 use crate::cli::error::plain;
 
-/// Sets the number of tasks of services, one after the other; then waits for each.
+/// Scales each service in turn, then waits for each to converge.
 pub fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
     for text in &args.scales {
         if text.split_once('=').is_none_or(|(name, count)| name.is_empty() || count.is_empty()) {

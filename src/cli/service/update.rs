@@ -13,11 +13,11 @@ use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse, UpdateConfig};
 use crate::model::engine::task::TaskSpec;
 
-/// Updates a service and waits until it is stable, unless told not to.
+/// Updates a service and, without `--detach`, waits until it converges.
 pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
     refuse(&unsupported(&args))?;
     if args.rollback {
-        // Not to be made again on the newest: a second one takes the first back.
+        // Never retried on a version conflict: a second rollback would undo the first.
         let Update { detach, quiet, service, .. } = args;
         return super::rollback(&Rollback { detach, quiet, service }, ctx);
     }
@@ -85,7 +85,7 @@ fn unsupported(args: &Update) -> Vec<(&'static str, bool)> {
     ]
 }
 
-/// Edits a spec as the flags say.
+/// Applies the flags to a spec.
 pub fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliError> {
     lists::map(&mut spec.labels, &args.label_rm, &args.label_add);
     if let Some(replicas) = args.replicas {
@@ -158,7 +158,7 @@ fn task(task: &mut TaskSpec, args: &Update) {
     placement.preferences.retain(|old| !removed.contains(old));
     placement.preferences.extend(args.placement_pref_add.iter().map(|over| spread(over)));
     set(&mut placement.max_replicas, &args.replicas_max_per_node);
-    // Options alone are for the driver that there is.
+    // Without `--log-driver`, the options apply to the current driver.
     let driver =
         args.log_driver.clone().or_else(|| task.log_driver.as_ref().map(|it| it.name.clone()));
     if args.log_driver.is_some() || !args.log_opt.is_empty() {
@@ -201,7 +201,7 @@ fn container(spec: &mut ContainerSpec, args: &Update) {
     }
 }
 
-/// Adding a dropped capability only takes the drop back, and the other way round; `RESET` clears.
+/// Adding a dropped capability only cancels the drop, and vice versa. `RESET` clears the list.
 fn change_capabilities(spec: &mut ContainerSpec, add: &[String], drop: &[String]) {
     let (mut add, mut drop) = (named(add), named(drop));
     if let Some(at) = add.iter().position(|name| name == "RESET") {
@@ -233,7 +233,7 @@ fn change_capabilities(spec: &mut ContainerSpec, add: &[String], drop: &[String]
     }
 }
 
-/// Capabilities to add and to drop, as `CAP_X` or `ALL`, sorted; what is added is not dropped.
+/// Normalizes both lists to sorted `CAP_X` or `ALL`. Adding takes precedence over dropping.
 pub fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let all = |list: Vec<String>| {
         if list.iter().any(|name| name == "ALL") { vec!["ALL".to_owned()] } else { list }

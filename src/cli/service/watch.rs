@@ -1,4 +1,5 @@
-//! When a service counts as stable, and the lines that say how far it is. Pure: time comes in.
+//! Decides when a service has converged and renders its progress lines. Performs no I/O; the caller
+//! supplies the time.
 
 mod job;
 mod notices;
@@ -14,21 +15,21 @@ use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 
-/// Lines for single tasks are shown up to so many.
+/// Per-task lines are shown only for services with at most this many tasks.
 const TASK_LINES_MAX: u64 = 20;
 
-/// Letters of an error behind a task.
+/// Maximum length of the error on a task's line, in characters.
 const ERROR_CHARS_MAX: usize = 75;
 
-/// Milliseconds that tasks must run where the spec does not say.
+/// How long tasks must keep running if the spec sets no monitor period.
 const STABLE_MILLIS: u64 = 5_000;
 
-/// Columns that a line with a bar needs.
+/// Terminal width needed for a progress bar.
 const BAR_COLUMNS: usize = 76;
 
 const BAR: usize = 50;
 
-/// States on the way to running, in order.
+/// Task states up to `running`, in order.
 const STATES: [&str; 9] = [
     "new",
     "allocated",
@@ -41,14 +42,12 @@ const STATES: [&str; 9] = [
     "running",
 ];
 
-/// One look at the cluster.
+/// The result of one poll of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// The service.
     pub service: Service,
-    /// Its tasks of the current spec.
+    /// The tasks that have the service's current spec.
     pub tasks: Vec<Task>,
-    /// All nodes.
     pub nodes: Vec<Node>,
     /// The task whose failure paused the update or rolled it back.
     pub failed: Option<Task>,
@@ -57,24 +56,23 @@ pub struct Seen {
 /// How the wait ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Stable.
     Converged,
-    /// An update that stopped.
+    /// The update or rollback was paused.
     Failed(String),
 }
 
-/// The state of one wait.
+/// Tracks a service's progress across polls.
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
-    /// Since when all tasks run, in milliseconds.
+    /// The time since which all tasks have been running, in milliseconds.
     running_since: Option<u64>,
-    /// Whether an update was seen under way: a `completed` before that is an older one's.
+    /// Whether an update was seen in progress. Until then, `completed` refers to an earlier update.
     updating: bool,
     rollback: Option<String>,
     overall: String,
-    /// Of a job: how many tasks run now.
+    /// For jobs: the line with the number of active tasks.
     active: Option<String>,
-    /// A job is complete.
+    /// Whether the job has completed.
     complete: bool,
     verify: Option<String>,
     tasks: Vec<(String, String, Option<usize>)>,
@@ -88,13 +86,13 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Before the first look at the service that the user calls `name`.
+    /// `name` is the service as the user named it.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
     }
 
-    /// Takes one look at time `now` in milliseconds.
+    /// Processes one poll result. `now` is in milliseconds.
     pub fn step(&mut self, now: u64, seen: &Seen) -> Option<End> {
         self.errors = self.notices.due(now, seen);
         let mode = &seen.service.spec.mode;
@@ -185,7 +183,8 @@ impl Watch {
         End::Converged
     }
 
-    /// Counts running and wanted tasks; the latter are not known for a global service at first.
+    /// Counts running and desired tasks. The desired count is unknown until a global service has
+    /// tasks.
     fn count(&mut self, seen: &Seen) -> (u64, Option<u64>) {
         let back = if self.undo { "rolling back update: " } else { "" };
         let slots = latest(seen);
@@ -217,7 +216,7 @@ impl Watch {
         (running, wanted)
     }
 
-    /// What is shown: bars only on a terminal that is wide enough.
+    /// Renders the progress lines. Bars appear only on a terminal that is wide enough.
     #[must_use]
     pub fn lines(&self, terminal: bool, columns: usize) -> Vec<String> {
         let mut lines = Vec::new();
@@ -241,15 +240,15 @@ impl Watch {
         lines.extend(self.complete.then(|| "job complete".to_owned()));
         lines.iter_mut().for_each(|line| *line = escape::single_line(line).into_owned());
         if terminal {
-            // A line that wraps could not be drawn over.
+            // A wrapped line could not be redrawn in place.
             lines.iter_mut().for_each(|line| *line = ellipsis(line, columns.max(2) - 1));
         }
         lines
     }
 }
 
-/// The task that counts in each slot, or on each node of a global service: the newest that should
-/// run. Tasks on nodes that are down do not count.
+/// The current task of each slot, or of each node for a global service: of the tasks that should
+/// run, the most advanced, then the newest. Ignores tasks on nodes that are down.
 fn latest(seen: &Seen) -> BTreeMap<String, &Task> {
     let down: BTreeSet<&str> = seen
         .nodes
@@ -288,7 +287,7 @@ fn rank(task: &Task) -> Option<usize> {
     STATES.iter().position(|state| *state == task.status.state)
 }
 
-/// A task's line. One that does not run yet shows why the one before it in its slot ended.
+/// Renders a task's line. A task that is not running yet shows its predecessor's error.
 fn task_line(name: String, task: Option<&Task>, seen: &Seen) -> (String, String, Option<usize>) {
     let Some(task) = task else { return (name, " ".to_owned(), None) };
     let running = task.status.state == "running";

@@ -1,4 +1,4 @@
-//! Waits, step by step.
+//! Tests of convergence detection and progress lines.
 
 use super::*;
 use crate::model::engine::Empty;
@@ -46,7 +46,7 @@ fn a_service_converges_after_five_stable_seconds() {
 }
 
 #[test]
-fn a_job_is_done_when_all_of_it_is_complete() {
+fn a_job_converges_when_all_tasks_complete() {
     let mut watch = Watch::new("svc");
     let mut job = replicated(3, &["complete", "running", "error exit"]);
     job.service.spec.mode = ServiceMode {
@@ -56,7 +56,7 @@ fn a_job_is_done_when_all_of_it_is_complete() {
     assert_eq!(watch.step(0, &job), None);
     let shown = "job progress: 1 out of 3 complete|active tasks: 1 out of 2 tasks|3/3: exit";
     assert_eq!(piped(&watch), shown);
-    // The one that failed has a successor in its slot.
+    // The failed task is replaced in its slot.
     let next = Task { created_at: "2026-01-01T00:00:00Z".to_owned(), ..job.tasks[2].clone() };
     job.tasks.push(next);
     for task in &mut job.tasks[1..] {
@@ -78,7 +78,7 @@ fn a_job_is_done_when_all_of_it_is_complete() {
 }
 
 #[test]
-fn a_failure_starts_the_wait_again() {
+fn a_failure_restarts_the_monitor_period() {
     let mut watch = Watch::new("svc");
     watch.step(0, &replicated(1, &["running"]));
     assert_eq!(watch.step(4_000, &replicated(1, &["ready"])), None);
@@ -89,7 +89,7 @@ fn a_failure_starts_the_wait_again() {
 }
 
 #[test]
-fn errors_are_shown_and_cut() {
+fn errors_are_shown_and_truncated() {
     let mut watch = Watch::new("svc");
     let long = format!("error {}", "x".repeat(100));
     watch.step(0, &replicated(2, &["error No such image: a:1", &long]));
@@ -98,7 +98,7 @@ fn errors_are_shown_and_cut() {
 }
 
 #[test]
-fn a_successor_shows_why_its_predecessor_ended() {
+fn a_replacement_task_shows_the_previous_error() {
     let mut seen = replicated(1, &["ready"]);
     let mut before = Task { slot: 1, ..Task::default() };
     "shutdown".clone_into(&mut before.desired_state);
@@ -114,7 +114,7 @@ fn a_successor_shows_why_its_predecessor_ended() {
 }
 
 #[test]
-fn bars_are_dockers() {
+fn progress_bars_match_docker() {
     let mut watch = Watch::new("svc");
     watch.step(0, &replicated(3, &["running", "ready", "starting"]));
     let lines = watch.lines(true, 80);
@@ -155,7 +155,7 @@ fn a_global_service_waits_for_its_nodes() {
 }
 
 #[test]
-fn updates_end_as_their_status_says() {
+fn update_status_determines_the_outcome() {
     let status = |state: &str, message: &str| {
         let mut seen = replicated(1, &["running"]);
         seen.service.update_status = Some(UpdateStatus {
@@ -181,7 +181,7 @@ fn updates_end_as_their_status_says() {
 }
 
 #[test]
-fn the_newest_task_of_a_slot_counts_by_time_not_by_letters() {
+fn creation_times_are_compared_numerically() {
     let mut seen = replicated(1, &["pending", "pending"]);
     for (task, (created, error)) in
         seen.tasks.iter_mut().zip([("00.51Z", "newer"), ("00.5Z", "older")])

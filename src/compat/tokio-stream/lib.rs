@@ -1,8 +1,8 @@
-//! What chitchat calls of the crate `tokio-stream`: one type, here on the facade `tokio`.
+//! The one type of `tokio-stream` that chitchat uses, built on the local `tokio` shim.
 
 #![forbid(unsafe_code)]
 
-/// Streams over what the facade `tokio` has.
+/// Stream wrappers for the shim's channels.
 pub mod wrappers {
     use std::fmt;
     use std::pin::Pin;
@@ -12,12 +12,11 @@ pub mod wrappers {
     use futures_lite::stream;
     use tokio::sync::watch::Receiver;
 
-    /// The value of a watch channel as a stream: the current one first, then each change that is
-    /// seen. It ends with the sender.
+    /// A watch channel as a stream. Yields the current value, then each observed change, and ends
+    /// when the sender is dropped.
     pub struct WatchStream<T>(Pin<Box<dyn Stream<Item = T> + Send>>);
 
     impl<T: Clone + Send + Sync + 'static> WatchStream<T> {
-        /// The stream of a receiver.
         #[must_use]
         pub fn new(receiver: Receiver<T>) -> Self {
             let first = true;
@@ -55,7 +54,7 @@ mod tests {
     use super::wrappers::WatchStream;
 
     #[test]
-    fn a_stream_begins_with_the_value_and_ends_with_the_sender() {
+    fn stream_yields_current_value_and_ends_on_sender_drop() {
         Runtime::new().block_on(async {
             let (sender, receiver) = watch::channel(1);
             let mut stream = WatchStream::new(receiver);

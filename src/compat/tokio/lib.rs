@@ -1,10 +1,10 @@
-//! What chitchat calls of the crate `tokio`, on smol. `[patch.crates-io]` puts this package in the
-//! place of the registry's, so that the unmodified chitchat runs without tokio's runtime.
+//! The subset of `tokio` that chitchat uses, implemented on smol. `[patch.crates-io]` substitutes
+//! this package for the real one, so that unmodified chitchat runs without tokio's runtime.
 //!
-//! Not a replacement for tokio: an item is here because chitchat names it, with the meaning that
-//! chitchat relies on and no more. Two items are not tokio's: [`runtime::Runtime`] is one thread
-//! that its owner gives, and [`net::Datagram`] is what a [`net::UdpSocket`] sends and receives by,
-//! which is where skep seals what chitchat says.
+//! This is not a general replacement: each item provides only the behaviour that chitchat relies
+//! on. Two items differ from tokio. [`runtime::Runtime`] runs on a single thread supplied by its
+//! owner, and [`net::Datagram`] is the transport behind a [`net::UdpSocket`], which lets skep
+//! encrypt chitchat's messages.
 
 #![forbid(unsafe_code)]
 #![allow(

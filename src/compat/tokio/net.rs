@@ -1,5 +1,5 @@
-//! Datagrams and names. A [`UdpSocket`] sends and receives by a [`Datagram`]: the kernel's socket,
-//! or what [`with_datagram`] puts in its place.
+//! UDP sockets and name resolution. A [`UdpSocket`] wraps a [`Datagram`] transport: a kernel
+//! socket, or one injected by [`with_datagram`].
 
 use std::cell::RefCell;
 use std::fmt;
@@ -11,22 +11,18 @@ use std::sync::Arc;
 
 use async_io::Async;
 
-/// A future that is called through a trait object.
+/// A boxed future, for methods of trait objects.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What carries messages between addresses, each whole or not at all.
+/// A transport that delivers each message whole or not at all.
 pub trait Datagram: Send + Sync {
-    /// Sends one message.
     fn send_to<'a>(&'a self, message: &'a [u8], to: SocketAddr) -> Boxed<'a, io::Result<usize>>;
 
-    /// Waits for a message. May be dropped while it waits, without losing one. An error that says
-    /// more than "this one was lost" ends the receiver's loop.
+    /// Receives a message. Must be cancel-safe. A non-transient error terminates the caller's
+    /// receive loop.
     fn recv_from<'a>(&'a self, buffer: &'a mut [u8]) -> Boxed<'a, io::Result<(usize, SocketAddr)>>;
 
-    /// The address that it receives on.
-    ///
-    /// # Errors
-    /// When the kernel does not tell.
+    /// The local address.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
@@ -48,12 +44,13 @@ thread_local! {
     static NEXT: RefCell<Option<Arc<dyn Datagram>>> = const { RefCell::new(None) };
 }
 
-/// Runs `future`; the first socket that it binds is `datagram`, whatever address it asks for.
+/// Runs `future` so that its first bind returns `datagram`, regardless of the requested address.
 pub async fn with_datagram<T>(datagram: Arc<dyn Datagram>, future: impl Future<Output = T>) -> T {
     let mut next = Some(datagram);
     let mut future = pin!(future);
     poll_fn(|cx| {
-        // Only while this future has its turn: another task of this thread binds its own.
+        // Set only while this future is polled, so that other tasks on this thread bind real
+        // sockets.
         let outer = NEXT.replace(next.take());
         let polled = future.as_mut().poll(cx);
         next = NEXT.replace(outer);
@@ -62,14 +59,11 @@ pub async fn with_datagram<T>(datagram: Arc<dyn Datagram>, future: impl Future<O
     .await
 }
 
-/// A socket for datagrams.
+/// A UDP socket.
 pub struct UdpSocket(Arc<dyn Datagram>);
 
 impl UdpSocket {
-    /// Binds the kernel's socket, or takes what [`with_datagram`] gives.
-    ///
-    /// # Errors
-    /// When the address cannot be had.
+    /// Binds a kernel socket, unless [`with_datagram`] has injected a transport.
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         if let Some(datagram) = NEXT.take() {
             return Ok(Self(datagram));
@@ -77,26 +71,17 @@ impl UdpSocket {
         Ok(Self(Arc::new(Async::<std::net::UdpSocket>::bind(address)?)))
     }
 
-    /// The address that it receives on.
-    ///
-    /// # Errors
-    /// When the kernel does not tell.
+    /// The local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }
 
-    /// Waits for a datagram.
-    ///
-    /// # Errors
-    /// As its [`Datagram`] has it.
+    /// Receives a datagram.
     pub async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         self.0.recv_from(buffer).await
     }
 
     /// Sends a datagram.
-    ///
-    /// # Errors
-    /// As its [`Datagram`] has it.
     pub async fn send_to(&self, message: &[u8], to: SocketAddr) -> io::Result<usize> {
         self.0.send_to(message, to).await
     }
@@ -108,10 +93,7 @@ impl fmt::Debug for UdpSocket {
     }
 }
 
-/// The addresses of `host:port`, asked for on a thread that may block.
-///
-/// # Errors
-/// When the name is not known.
+/// Resolves `host:port` on the blocking thread pool.
 pub async fn lookup_host(host: &str) -> io::Result<impl Iterator<Item = SocketAddr> + use<>> {
     let host = host.to_owned();
     blocking::unblock(move || host.to_socket_addrs()).await

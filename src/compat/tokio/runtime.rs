@@ -1,4 +1,4 @@
-//! The one thread that tasks run on.
+//! A single-threaded task runtime.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -11,19 +11,18 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<Executor<'static>>>> = const { RefCell::new(None) };
 }
 
-/// Tasks, and the thread that calls [`Runtime::block_on`] to run them. Unlike tokio's it has no
+/// Runs tasks on the thread that calls [`Runtime::block_on`]. Unlike tokio's runtime it has no
 /// threads of its own. Dropping it drops all its tasks.
 #[derive(Default)]
 pub struct Runtime(Arc<Executor<'static>>);
 
 impl Runtime {
-    /// No tasks yet.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Runs `future` and the tasks that are spawned meanwhile on this thread, until `future` ends.
+    /// Runs `future` and any spawned tasks on this thread until `future` completes.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let _entered = Entered(CURRENT.replace(Some(Arc::clone(&self.0))));
         futures_lite::future::block_on(self.0.run(future))
@@ -36,7 +35,7 @@ impl fmt::Debug for Runtime {
     }
 }
 
-/// Puts back what the thread ran before, also when a task panics.
+/// Restores the thread's previous runtime on drop, even after a panic.
 struct Entered(Option<Arc<Executor<'static>>>);
 
 impl Drop for Entered {
@@ -45,10 +44,10 @@ impl Drop for Entered {
     }
 }
 
-/// Gives a future to the runtime that this thread runs.
+/// Spawns a future on this thread's runtime.
 ///
 /// # Panics
-/// When this thread runs none, as tokio does.
+/// If called outside a runtime, as in tokio.
 pub(crate) fn run(future: impl Future<Output = ()> + Send + 'static) {
     let current = CURRENT.with_borrow(Option::clone);
     current.expect("spawn is called on a thread that runs a Runtime").spawn(future).detach();

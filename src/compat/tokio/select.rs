@@ -1,22 +1,19 @@
-//! `select!` over three futures, as chitchat writes it.
+//! The three-branch form of `select!` that chitchat uses.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
 
-/// Which of three futures was ready first, and with what.
+/// The output of whichever of three futures completed first.
 #[derive(Debug)]
 pub enum First<A, B, C> {
-    /// The first one.
     A(A),
-    /// The second one.
     B(B),
-    /// The third one.
     C(C),
 }
 
-/// Waits for the first of three futures. All are dropped when this returns. Which one is asked
-/// first is drawn each time, so that none can starve the others.
+/// Waits for the first of three futures, then drops all of them. The polling order is randomized to
+/// prevent starvation.
 pub async fn first<A, B, C>(
     a: impl Future<Output = A>,
     b: impl Future<Output = B>,
@@ -40,8 +37,8 @@ pub async fn first<A, B, C>(
     .await
 }
 
-/// Waits for the first of three branches and runs its handler, after all three futures are dropped:
-/// the handler may use what they borrowed. The patterns must match always.
+/// Waits for the first of three branches and runs its handler. All three futures are dropped first,
+/// so the handler may use what they borrowed. The patterns must be irrefutable.
 #[macro_export]
 macro_rules! select {
     (

@@ -1,4 +1,4 @@
-//! Tasks of the [`Runtime`](crate::runtime::Runtime) that this thread runs.
+//! Task spawning on this thread's [`Runtime`](crate::runtime::Runtime).
 
 use std::fmt;
 use std::future::{Future, pending};
@@ -11,10 +11,10 @@ use futures_lite::{FutureExt as _, Stream as _};
 
 use crate::runtime;
 
-/// Runs `future` beside the caller.
+/// Spawns `future` as a concurrent task.
 ///
 /// # Panics
-/// When this thread runs no [`Runtime`](crate::runtime::Runtime).
+/// If called outside a [`Runtime`](crate::runtime::Runtime).
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -27,7 +27,7 @@ where
             if aborted.recv().await.is_ok() {
                 return Err(JoinError::Aborted);
             }
-            // The handle was dropped: nobody can abort this any more.
+            // The handle was dropped, so the task can no longer be aborted.
             pending().await
         };
         let ran = async {
@@ -35,22 +35,22 @@ where
             ran.map_err(|_panic| JoinError::Panicked)
         };
         let outcome = aborted.or(ran).await;
-        // Nobody waits if the handle was dropped.
+        // Fails if the handle was dropped.
         drop(done.try_send(outcome));
     });
     JoinHandle { abort, result: Box::pin(result) }
 }
 
-/// A task that was spawned. Dropping it lets the task run on; awaiting it gives what it ended with.
+/// A handle to a spawned task. Awaiting it yields the result; dropping it detaches the task.
 pub struct JoinHandle<T> {
     abort: Sender<()>,
     result: Pin<Box<Receiver<Result<T, JoinError>>>>,
 }
 
 impl<T> JoinHandle<T> {
-    /// Drops the task at its next turn, if it has not ended by then.
+    /// Cancels the task at its next poll, unless it has completed.
     pub fn abort(&self) {
-        // Refused when it was aborted before, or has ended.
+        // Fails if the task was already aborted or has completed.
         match self.abort.try_send(()) {
             Ok(()) | Err(_) => {}
         }
@@ -62,7 +62,7 @@ impl<T> Future for JoinHandle<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let result = self.result.as_mut().poll_next(cx);
-        // The channel ends without a result when the runtime was dropped with the task.
+        // The channel closes without a result if the task was dropped along with the runtime.
         result.map(|result| result.unwrap_or(Err(JoinError::Aborted)))
     }
 }
@@ -76,9 +76,8 @@ impl<T> fmt::Debug for JoinHandle<T> {
 /// Why a task has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinError {
-    /// It was dropped before its end.
+    /// The task was dropped before it completed.
     Aborted,
-    /// It panicked.
     Panicked,
 }
 

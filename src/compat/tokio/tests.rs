@@ -1,4 +1,4 @@
-//! What chitchat relies on. Nothing here waits for time, but where time is what is looked at.
+//! Tests of the behaviour that chitchat relies on. Only the timer tests sleep.
 
 use std::future::{Future, pending};
 use std::pin::pin;
@@ -18,13 +18,13 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     Runtime::new().block_on(future)
 }
 
-/// Whether `future` is not ready at its first turn.
+/// Whether `future` is pending on its first poll.
 fn waits<T>(future: impl Future<Output = T>) -> bool {
     let mut cx = Context::from_waker(Waker::noop());
     matches!(pin!(future).poll(&mut cx), Poll::Pending)
 }
 
-/// Adds one when it is dropped.
+/// Increments a counter when dropped.
 struct Counted(Arc<AtomicU32>);
 
 impl Drop for Counted {
@@ -49,7 +49,7 @@ fn select_drops_all_futures_before_its_handler() {
 }
 
 #[test]
-fn select_takes_each_of_those_that_are_ready_now_and_then() {
+fn select_is_fair_among_ready_branches() {
     let mut taken = [0; 3];
     run(async {
         for _ in 0..200 {
@@ -65,7 +65,7 @@ fn select_takes_each_of_those_that_are_ready_now_and_then() {
 }
 
 #[test]
-fn an_interval_ticks_at_once_and_puts_the_rest_off_when_it_was_late() {
+fn interval_ticks_immediately_and_delays_after_a_stall() {
     let period = Duration::from_millis(40);
     run(async {
         let start = Instant::now();
@@ -74,7 +74,8 @@ fn an_interval_ticks_at_once_and_puts_the_rest_off_when_it_was_late() {
         assert!(interval.tick().await <= created);
         interval.tick().await;
         assert!(start.elapsed() >= period);
-        // A stall of several periods; then one tick at once and not one for each that was missed.
+        // After a stall of several periods only one tick fires immediately, not one per missed
+        // period.
         std::thread::sleep(4 * period);
         let late = Instant::now();
         interval.tick().await;
@@ -84,7 +85,7 @@ fn an_interval_ticks_at_once_and_puts_the_rest_off_when_it_was_late() {
 }
 
 #[test]
-fn a_tick_that_was_given_up_is_not_lost() {
+fn tick_is_cancel_safe() {
     run(async {
         let mut interval = time::interval(Duration::from_secs(3600));
         interval.tick().await;
@@ -98,7 +99,7 @@ fn a_tick_that_was_given_up_is_not_lost() {
 }
 
 #[test]
-fn a_task_runs_on_without_its_handle_and_ends_when_it_is_aborted() {
+fn dropping_a_handle_detaches_and_abort_cancels() {
     let drops = Arc::new(AtomicU32::new(0));
     run(async {
         let (sender, mut receiver) = mpsc::unbounded_channel();
@@ -122,13 +123,13 @@ fn a_task_runs_on_without_its_handle_and_ends_when_it_is_aborted() {
 }
 
 #[test]
-fn a_task_that_panics_ends_alone() {
+fn a_panic_affects_only_its_task() {
     let handle = run(async { spawn(async { panic!("on purpose") }).await });
     assert_eq!(handle, Err::<(), _>(JoinError::Panicked));
 }
 
 #[test]
-fn a_runtime_takes_its_tasks_with_it() {
+fn dropping_the_runtime_drops_its_tasks() {
     let drops = Arc::new(AtomicU32::new(0));
     let runtime = Runtime::new();
     let held = Counted(Arc::clone(&drops));
@@ -147,7 +148,7 @@ fn a_runtime_takes_its_tasks_with_it() {
 }
 
 #[test]
-fn a_queue_ends_with_its_last_sender() {
+fn channel_closes_when_the_last_sender_drops() {
     run(async {
         let (sender, mut receiver) = mpsc::channel(2);
         let second = sender.clone();
@@ -168,7 +169,7 @@ fn a_queue_ends_with_its_last_sender() {
 }
 
 #[test]
-fn a_clone_of_a_watcher_has_seen_what_its_origin_has() {
+fn cloned_watch_receiver_inherits_the_seen_version() {
     run(async {
         let (sender, mut receiver) = watch::channel(0);
         assert!(waits(receiver.changed()));
@@ -212,7 +213,7 @@ fn a_watched_value_outlives_its_sender() {
     });
 }
 
-/// A carrier that gives back what it was last given.
+/// A transport that receives the last message it sent.
 #[derive(Default)]
 struct Echo(std::sync::Mutex<Vec<u8>>);
 
@@ -241,11 +242,11 @@ impl net::Datagram for Echo {
 }
 
 #[test]
-fn the_first_socket_that_is_bound_is_the_one_that_was_given() {
+fn first_bind_returns_the_injected_transport() {
     run(async {
         let any = ([127, 0, 0, 1], 0).into();
         let open = async || {
-            // Another turn: what is given must still be there, and nobody else's in between.
+            // The injected transport must survive a yield and must not leak to another task.
             let other = spawn(net::UdpSocket::bind(any));
             yield_now().await;
             let first = net::UdpSocket::bind(any).await.unwrap();
@@ -266,7 +267,7 @@ fn the_first_socket_that_is_bound_is_the_one_that_was_given() {
 }
 
 #[test]
-fn names_are_looked_up() {
+fn lookup_host_resolves_names() {
     let found: Vec<_> = run(net::lookup_host("localhost:7946")).unwrap().collect();
     assert!(found.iter().all(|address| address.ip().is_loopback()) && !found.is_empty());
     assert!(run(net::lookup_host("no port")).is_err());

@@ -1,4 +1,4 @@
-//! Waiting, on async-io's timers.
+//! Sleep and intervals, built on async-io's timers.
 
 use std::time::Duration;
 
@@ -6,23 +6,22 @@ use async_io::Timer;
 
 pub use std::time::Instant;
 
-/// A tick that comes later than this after its time moves those that follow.
+/// A tick that is later than this delays the following ticks.
 const LATE: Duration = Duration::from_millis(5);
 
-/// Waits that long.
 pub async fn sleep(span: Duration) {
     Timer::after(span).await;
 }
 
-/// Ticks at once, and then each `period`.
+/// Ticks immediately, then once every `period`.
 #[must_use]
 pub fn interval(period: Duration) -> Interval {
     Interval { next: Instant::now(), period }
 }
 
-/// Ticks that are `period` apart. A tick that is late puts the others off (tokio's
-/// `MissedTickBehavior::Delay`): after a stall a node must not send all at once what it missed,
-/// as the others would then take it for one that beats faster.
+/// A periodic timer. A late tick delays the following ones (tokio's `MissedTickBehavior::Delay`):
+/// if a stalled node sent its missed heartbeats in a burst, its peers would underestimate its
+/// heartbeat interval.
 #[derive(Debug)]
 pub struct Interval {
     next: Instant,
@@ -30,7 +29,7 @@ pub struct Interval {
 }
 
 impl Interval {
-    /// Waits for the next tick. May be dropped while it waits; the tick is not lost then.
+    /// Waits for the next tick. Cancel-safe.
     pub async fn tick(&mut self) -> Instant {
         let due = self.next;
         if Instant::now() < due {

@@ -1,14 +1,14 @@
-//! What chitchat calls of the crate `zstd`. Nothing is compressed here, so that the program has no
-//! compressor, which is larger than all else that it has of zstd: chitchat then writes a block as it is,
-//! and its messages are written anew before they are sent.
+//! The subset of `zstd` that chitchat uses. Compression is left out because the compressor is
+//! larger than the rest of zstd in the binary. chitchat then writes blocks uncompressed, and skep
+//! re-encodes its messages before sending them.
 
 #![forbid(unsafe_code)]
 
-/// Blocks in memory.
+/// In-memory block compression.
 pub mod bulk {
     use std::io;
 
-    /// Says that the block gets no shorter.
+    /// Reports the block as incompressible.
     ///
     /// # Errors
     /// Always.
@@ -16,10 +16,10 @@ pub mod bulk {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Unpacks a block; how long it is.
+    /// Decompresses a block and returns its length.
     ///
     /// # Errors
-    /// When it is damaged, or too long.
+    /// If the block is corrupt or does not fit.
     pub fn decompress_to_buffer(block: &[u8], into: &mut [u8]) -> io::Result<usize> {
         let failed = |code| io::Error::other(zstd_safe::get_error_name(code));
         zstd_safe::decompress(into, block).map_err(failed)
@@ -31,7 +31,7 @@ mod tests {
     use super::bulk::{compress_to_buffer, decompress_to_buffer};
 
     #[test]
-    fn what_others_compressed_is_read() {
+    fn decompresses_but_does_not_compress() {
         let text = b"the quick brown fox".repeat(50);
         let (mut packed, mut unpacked) = (vec![0; 2_000], vec![0; 2_000]);
         let len = zstd_safe::compress(&mut packed[..], &text, 3).expect("zstd");

@@ -1,4 +1,4 @@
-//! What is asked of other nodes once: a command passed on, a certificate, whether a kernel answers.
+//! One-off outgoing requests: forwarded commands, certificate renewal and host probes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,22 +19,22 @@ use crate::model::hop;
 use crate::model::peer::{ManagerAddress, Refusal};
 use crate::model::validity::{Held, Times, renewal_due};
 
-/// The longest that a command may take on its way to the leader and back. The brain repeats it.
+/// Timeout for a forwarded command. The event loop retries it.
 const FORWARD_MAX: Duration = Duration::from_secs(10);
 
-/// The longest that a kernel may take to answer.
+/// Timeout for a host probe.
 const PROBE_MAX: Duration = Duration::from_millis(400);
 
-/// Between two looks at whether the certificate is to be renewed.
+/// Interval for checking whether the certificate is due for renewal.
 const RENEWAL_EVERY: Duration = Duration::from_secs(600);
 
-/// After a renewal that failed: there may be a leader by then.
+/// Retry delay after a failed renewal, by which time there may be a leader.
 const RENEWAL_AGAIN: Duration = Duration::from_secs(10);
 
-/// Managers that one may be sent on to.
+/// Maximum number of leader redirects to follow.
 const HOPS_MAX: usize = 4;
 
-/// Passes a command on.
+/// Forwards a command to the leader.
 pub(super) async fn forward(
     shared: Arc<Shared>,
     request: RequestId,
@@ -67,8 +67,8 @@ pub(super) async fn forward(
     shared.tell(Heard::Forwarded { request, answer }).await;
 }
 
-/// Looks whether a kernel answers, at the port for calls or that of the mesh: a firewall may be silent
-/// about one of them.
+/// Checks whether a node's host responds. Tries both the control port and the mesh port, since a
+/// firewall may drop packets to one of them.
 pub(super) async fn probe(shared: Arc<Shared>, node: NodeId, address: String) {
     let Ok(addresses) = resolve(&address).await else { return };
     let Some(calls) = addresses.first() else { return };
@@ -88,8 +88,9 @@ pub(super) async fn probe(shared: Arc<Shared>, node: NodeId, address: String) {
     }
 }
 
-/// Connects to each of these and says nothing. A node that hears no manager takes that for a sign of one,
-/// and calls back: gossip cannot tell it where that is now when it was away for a change of gossip's key.
+/// Connects to each address without sending anything. A node without a session treats the source as
+/// a possible manager and connects back. Gossip cannot help a node that was offline during a gossip
+/// key rotation.
 pub(super) async fn knock(addresses: Vec<String>) {
     for address in addresses {
         let Ok(found) = resolve(&address).await else { continue };
@@ -101,7 +102,7 @@ pub(super) async fn knock(addresses: Vec<String>) {
     }
 }
 
-/// Looks up where machines of these names are, and knocks there.
+/// Resolves these hostnames, reports the addresses and calls `knock` on them.
 pub(super) async fn find(shared: Arc<Shared>, names: Vec<String>) {
     let mut addresses = Vec::new();
     for name in names {
@@ -115,7 +116,7 @@ pub(super) async fn find(shared: Arc<Shared>, names: Vec<String>) {
     knock(all).await;
 }
 
-/// Renews the certificate when a good part of its life is over, as long as the thread runs.
+/// Renews the certificate whenever enough of its lifetime has passed. Runs until the thread exits.
 pub(super) async fn renew_in_time(shared: Arc<Shared>) {
     let began = shared.clock.mono();
     let mut had = None;
@@ -143,22 +144,22 @@ pub(super) async fn renew_in_time(shared: Arc<Shared>) {
     }
 }
 
-/// Who may renew a certificate.
+/// Which managers may renew a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Whom {
     /// A manager that this node knows.
     Known,
-    /// Any: the certificate has expired, and all that were known may have been replaced meanwhile. One of a majority
-    /// that was given up would give it that one's papers.
+    /// Any manager. Used only for an expired certificate, when all known managers may have been
+    /// replaced, because a manager left behind by `--force-new-cluster` would issue credentials for
+    /// its stale cluster.
     Any,
 }
 
-/// Renews the certificate.
 pub(super) async fn renew(shared: Arc<Shared>) {
     renew_now(&shared, Whom::Known).await;
 }
 
-/// Writes the certificate and the roots as they are now.
+/// Persists the current certificate and roots.
 pub(super) async fn keep(shared: Arc<Shared>) {
     let _one_at_a_time = shared.writing.lock().await;
     let (vault, kept) = (shared.vault.clone(), shared.credentials().clone());
@@ -167,8 +168,8 @@ pub(super) async fn keep(shared: Arc<Shared>) {
     }
 }
 
-/// Renews the certificate; what goes wrong is told in the log, and tried again by who wants it.
-/// Whether there is a new one.
+/// Renews the certificate and returns whether that succeeded. Failures are logged; retrying is up
+/// to the caller.
 pub(super) async fn renew_now(shared: &Shared, whom: Whom) -> bool {
     match Box::pin(renewed(shared, whom)).await {
         Ok(role) => {
@@ -198,8 +199,8 @@ async fn renewed(shared: &Shared, whom: Whom) -> Result<crate::model::node::Role
     } else {
         called(shared, &key, whom).await?
     };
-    // Durable first: the old one may be refused from the next moment on.
-    // The other connections of this thread do not wait for the disk.
+    // Persist first, because the old certificate may be rejected from now on. The write runs on the
+    // pool so that it does not block this thread's other connections.
     let _one_at_a_time = shared.writing.lock().await;
     let (vault, kept) = (shared.vault.clone(), credentials.clone());
     smol::unblock(move || vault.keep(&kept)).await?;
@@ -210,7 +211,7 @@ async fn renewed(shared: &Shared, whom: Whom) -> Result<crate::model::node::Role
     Ok(role)
 }
 
-/// Asks the leader, or any manager for it.
+/// Requests a certificate from the leader, using any manager to find it.
 async fn called(shared: &Shared, key: &NodeKey, whom: Whom) -> Result<Credentials, RenewError> {
     let book = shared.book().clone();
     let all = book.managers.iter();
@@ -245,22 +246,21 @@ async fn call(
     .await
 }
 
-/// Why there is no other certificate.
+/// Why a renewal failed.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
-    /// The leader cannot be called, or refuses.
+    /// The leader is unreachable or rejected the request.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// This node's own manager refuses.
+    /// This node's own manager rejected the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// It leads no more.
+    /// This node's manager lost leadership.
     #[error("the manager of this node has just stopped being the leader")]
     Gone,
-    /// A key or a certificate cannot be used.
     #[error(transparent)]
     Pki(#[from] PkiError),
-    /// It cannot be written.
+    /// The credentials could not be persisted.
     #[error(transparent)]
     Write(#[from] CredentialsError),
 }

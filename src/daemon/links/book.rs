@@ -1,4 +1,5 @@
-//! What brain and thread know of the managers: where they are, who leads, and hints that nobody has proved.
+//! The address book shared by the event loop and the connection thread: manager addresses, the
+//! current leader and unverified hints.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,31 +10,31 @@ use crate::base::time::Time;
 use crate::model::node::NodeDescription;
 use crate::model::peer::ManagerAddress;
 
-/// Who does what, as far as is known.
+/// This node's current view of the managers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Book {
-    /// Where the managers are; this node is not among them.
+    /// The addresses of the other managers.
     pub(super) managers: BTreeMap<NodeId, String>,
-    /// Who leads.
     pub(super) leader: Option<NodeId>,
-    /// This node has a manager.
+    /// Whether this node is a manager.
     pub(super) is_manager: bool,
-    /// It leads and decides.
+    /// Whether this node is the leader.
     pub(super) leads: bool,
-    /// Raised when the session is to be begun anew.
+    /// Incremented to force a new session.
     pub(super) renewals: u64,
-    /// The session that there is is the last one.
+    /// No new session is to be opened after the current one.
     pub(super) parting: bool,
-    /// `host:port` that others are told to reach this node at.
+    /// The `host:port` that this node advertises.
     pub(super) advertise: String,
     pub(super) hints: Hints,
-    /// What the leader was told last of this machine.
+    /// The node description last sent to the leader.
     pub(super) told: Option<Arc<NodeDescription>>,
-    /// Who has connected last and said nothing: it may be a manager that has moved and looks for this node.
+    /// The source of the last connection without a valid handshake. It may be a manager that has
+    /// moved and is looking for this node.
     pub(super) knocked: Option<IpAddr>,
-    /// Where managers have called from, also those that are none any more.
+    /// The source addresses of current and former managers.
     pub(super) callers: BTreeMap<NodeId, IpAddr>,
-    /// Who was a manager and calls still: until when it is not heard again.
+    /// Former managers that still connect, and until when each is ignored.
     pub(super) former: BTreeMap<NodeId, Time>,
     /// The incoming Raft connections of each manager.
     pub(super) incoming: BTreeMap<NodeId, Incoming>,
@@ -65,24 +66,25 @@ impl Incoming {
     }
 }
 
-/// What gossip says of managers; nobody has proved it.
+/// Unverified information about managers from gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::daemon) struct Hints {
-    /// Where they are, to be tried where they do not answer at the address that the store has.
+    /// Fallback addresses, tried if a manager does not respond at its stored address.
     pub(in crate::daemon) addresses: BTreeMap<NodeId, SocketAddr>,
-    /// Who says that it leads.
+    /// The node that claims to be the leader.
     pub(in crate::daemon) leader: Option<NodeId>,
 }
 
 impl Book {
-    /// Whether a node is a manager by the last word of the leader: one that was demoted or removed has its
-    /// certificate still.
+    /// Whether a node is in the leader's latest manager list. A certificate is not enough, since a
+    /// demoted or removed manager still has one.
     pub(super) fn is_known(&self, manager: NodeId) -> bool {
         self.managers.contains_key(&manager)
     }
 
-    /// Somebody has connected and said nothing. Managers look for each other: to one of them, another one where
-    /// it is known to be is no hint. (A worker may be behind on who is where.)
+    /// Records a connection without a valid handshake as an address hint. A manager ignores those
+    /// from known manager addresses, since managers also contact each other this way. A worker does
+    /// not, since its list may be outdated.
     pub(super) fn knock(&mut self, from: IpAddr) {
         let is_at = |address: &str| {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_where_it_is_known_to_be_is_no_hint_for_another_one() {
+    fn manager_ignores_knocks_from_known_manager_addresses() {
         let mut book = Book { is_manager: true, ..Book::default() };
         for (node, address) in [(1, "10.0.0.1:2377"), (2, "[fd00::2]:2377")] {
             book.managers.insert(NodeId::new(node), address.to_owned());

@@ -12,10 +12,10 @@ use super::{Heard, Shared};
 use crate::host::device_events::DeviceEvents;
 use crate::host::netlink::AddressEvents;
 
-/// Changes come together.
+/// Debounce delay, since changes come in bursts.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// Watches as long as the thread runs.
+/// Watches for address and device changes until the thread exits.
 pub(super) async fn watch(shared: Arc<Shared>) {
     let addresses = seen("addresses", AddressEvents::open());
     let devices = seen("devices", DeviceEvents::open());

@@ -1,10 +1,10 @@
-//! Processes in containers of other nodes for users of this one, and of this node for users of other
-//! managers: the words of a line, carried over a connection.
+//! Remote exec, both client and server: carries the messages of an exec session over a connection
+//! between nodes.
 //!
-//! Pieces of streams are counted: an end sends at most [`EXEC_PIECES_MAX`] that the other has not
-//! taken. So the connection itself never stands still while a user or a process does not read, and
-//! its signs of life go through. When the asker's line is dropped the connection closes, and with it
-//! the line at the other end.
+//! Stream data uses credit-based flow control: each end sends at most [`EXEC_PIECES_MAX`]
+//! unacknowledged chunks. The connection therefore never stalls when a user or process stops
+//! reading, and keepalives still get through. Dropping the client's channels closes the connection,
+//! which closes the channels at the other end.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -24,23 +24,22 @@ use crate::daemon::execs::{self, ExecWork};
 use crate::host::peers::{self, Accepted, Connection, ConnectionError, within};
 use crate::model::peer::{Call, EXEC_PIECES_MAX, ExecFailure, ExecWord, Message, Refusal};
 
-/// Processes that this node runs for users of other managers at once.
+/// Maximum concurrent attached processes that this node runs for other managers.
 const SERVED_MAX: usize = 16;
 
-/// The same without a user: started detached, or left. Further ones take the places of those with one.
+/// Maximum concurrent detached processes. Any beyond that count against [`SERVED_MAX`].
 const LEFT_MAX: usize = 256;
 
-/// How often an end that has nothing to say tells that it is there; less than what the other holds
-/// for silence.
+/// Keepalive interval. Shorter than the peer's idle timeout.
 const SIGN_EVERY: Duration = Duration::from_secs(2);
 
-/// How long an end that has said its last word waits for the other to have heard it.
+/// How long to wait for the peer to receive the final message.
 const LAST_WORD_MAX: Duration = Duration::from_secs(1);
 
-/// One of the places for processes; free again when it is dropped. The connection holds it.
+/// A permit to run one process, held by its connection and released on drop.
 struct Place {
     shared: Arc<Shared>,
-    /// Its process has no user.
+    /// Whether the process is detached.
     left: bool,
 }
 
@@ -55,7 +54,7 @@ impl Place {
         if self.left { &self.shared.execs_left } else { &self.shared.execs_served }
     }
 
-    /// The user has gone, and the process goes on.
+    /// Exchanges this permit for a detached one, if one is available.
     fn leave(&mut self) {
         if let Some(place) = Self::take(&self.shared, true).filter(|_| !self.left) {
             *self = place;
@@ -88,7 +87,7 @@ pub(super) async fn serve(
     }
     let (line, work) = execs::line(asked);
     let runtime = Arc::clone(&shared.runtime);
-    // A task of its own: the process may go on without its user.
+    // Spawned separately, because the process may outlive the connection.
     tasks.spawn(execs::run(runtime, work));
     let place = Some(RefCell::new(place));
     let heard = Heard { pieces: line.input, others: Some(line.control), place };
@@ -108,30 +107,31 @@ pub(super) async fn ask(shared: Arc<Shared>, node: NodeId, address: String, work
     };
     if let Err(why) = failed.await {
         let why = ExecFailure::Node(format!("node {node} is not available: {why}"));
-        // Behind the last word it is heard by nobody.
+        // Ignored if the final message was already delivered.
         if said.send(ExecWord::Failed(why)).await.is_err() {
             log::trace!("nobody waits for a process of node {node} any more");
         }
     }
 }
 
-/// What this end says.
+/// The sources of outgoing messages.
 struct Says {
-    /// Streams, in order.
+    /// Stream messages, in order.
     words: Receiver<ExecWord>,
-    /// What waits for no stream; a user has this, and is gone when it is closed.
+    /// Control messages, which bypass flow control. Only on the user's end, where closing it means
+    /// that the user disconnected.
     others: Option<Receiver<ExecWord>>,
 }
 
-/// Who is told what the other end says.
+/// The destinations of incoming messages.
 struct Heard {
     pieces: Sender<ExecWord>,
     others: Option<Sender<ExecWord>>,
-    /// Of the process, where it runs.
+    /// The process's permit, on the node that runs it.
     place: Option<RefCell<Place>>,
 }
 
-/// How many pieces may be sent.
+/// The send window, in chunks.
 struct Credit {
     left: AtomicUsize,
     more: (Sender<()>, Receiver<()>),
@@ -159,17 +159,17 @@ impl Credit {
     }
 }
 
-/// Carries words until the last one is said, the user is gone or the connection breaks.
+/// Relays messages until the final one is sent, the user disconnects or the connection fails.
 async fn carry(connection: Connection, says: Says, heard: Heard) -> Result<(), ConnectionError> {
     let Connection { mut sender, mut receiver } = connection;
     let credit = Credit::new();
     let (speak, words) = async_channel::bounded(1);
-    // The credit bounds it: one that sends more breaks its word.
+    // Flow control bounds this queue. Overflowing it is a protocol violation.
     let (came, comes) = async_channel::bounded(EXEC_PIECES_MAX + 2);
     let broken = Cell::new(None);
     let hearing = async {
         broken.set(Some(hear(&mut receiver, &heard, &credit, &came).await));
-        // What has come is passed on first.
+        // Deliver the queued messages before reporting the error.
         came.close();
         std::future::pending().await
     };
@@ -187,7 +187,7 @@ async fn carry(connection: Connection, says: Says, heard: Heard) -> Result<(), C
         End::Spoken(Err(err)) => Err(err),
         End::Spoken(Ok(())) => {
             sender.close().await;
-            // A close with something unread would take the last word back.
+            // Closing with unread data would reset the connection and discard the final message.
             within(LAST_WORD_MAX, incoming).await;
             Ok(())
         }
@@ -195,13 +195,13 @@ async fn carry(connection: Connection, says: Says, heard: Heard) -> Result<(), C
 }
 
 enum End {
-    /// Nothing more comes; whether the last word did.
+    /// The incoming side ended. True if the final message arrived.
     Heard(bool),
-    /// All is said, or cannot be.
+    /// The outgoing side finished or failed.
     Spoken(Result<(), ConnectionError>),
 }
 
-/// Sorts what the other end says, until the connection breaks.
+/// Dispatches incoming messages until the connection fails.
 async fn hear(
     receiver: &mut peers::Receiver,
     heard: &Heard,
@@ -232,12 +232,12 @@ async fn hear(
     }
 }
 
-/// Passes on what has come, and says so of each piece. True after the last word.
+/// Delivers incoming messages and acknowledges each chunk. Returns true after the final message.
 async fn pass(comes: &Receiver<ExecWord>, heard: &Heard, speak: &Sender<ExecWord>) -> bool {
     while let Ok(word) = comes.recv().await {
         let is_last = matches!(word, ExecWord::Exited(_) | ExecWord::Failed(_));
         let is_piece = is_piece(&word);
-        // A process that has ended takes nothing, and nobody waits for that.
+        // The send fails if the process has exited, which is not an error.
         let taken = heard.pieces.send(word).await.is_ok();
         if is_last {
             return true;
@@ -253,7 +253,7 @@ const fn is_piece(word: &ExecWord) -> bool {
     matches!(word, ExecWord::Bytes(_) | ExecWord::Errors(_))
 }
 
-/// Queues what this end says, until there is nothing more, or its user is gone.
+/// Queues outgoing messages until there are no more or the user disconnects.
 async fn say(says: &Says, credit: &Credit, speak: &Sender<ExecWord>) {
     let queue = async |word| {
         if speak.send(word).await.is_err() {
@@ -274,7 +274,7 @@ async fn say(says: &Says, credit: &Credit, speak: &Sender<ExecWord>) {
             queue(word).await;
         }
         if says.others.is_some() {
-            // Standard input is over, and its user still there.
+            // Standard input is closed, but the user is still connected.
             queue(ExecWord::End).await;
             std::future::pending().await
         }
@@ -282,7 +282,7 @@ async fn say(says: &Says, credit: &Credit, speak: &Sender<ExecWord>) {
     or(others, words).await;
 }
 
-/// Sends what is queued, and signs of life.
+/// Sends queued messages and keepalives.
 async fn speak_out(
     sender: &mut peers::Sender,
     words: &Receiver<ExecWord>,

@@ -1,4 +1,4 @@
-//! Logs of this node's tasks for a manager's user, and of another node's tasks for one of this node.
+//! Remote task logs: serves this node's logs to managers and requests logs from other nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,17 +13,16 @@ use crate::daemon::logs::{Batch, LocalLogs, Said, Then, text};
 use crate::host::peers::{Accepted, Connection, ConnectionError, Expected, resolve};
 use crate::model::peer::{AskedLogs, Call, LOG_TASKS_MAX, Message, Refusal};
 
-/// Streams that this node reads logs for at once; each takes a thread while it reads.
+/// Maximum concurrent log streams served. Each occupies a thread while it reads.
 const SERVED_MAX: usize = 8;
 
-/// How long a quiet log is waited for at a time.
+/// How long one read waits for new lines.
 const WAIT: Duration = Duration::from_millis(200);
 
-/// How often the asker is told that this node is there while there is nothing else to tell; less
-/// than what it holds for silence.
+/// Keepalive interval for an idle stream. Shorter than the client's idle timeout.
 const SIGN_EVERY: Duration = Duration::from_secs(1);
 
-/// One of the places for streams; free again when it is dropped.
+/// A permit to serve one stream, released on drop.
 struct Place(Arc<Shared>);
 
 impl Place {
@@ -40,7 +39,7 @@ impl Drop for Place {
     }
 }
 
-/// Reads logs for a manager until they end or it is gone.
+/// Streams logs to a manager until they end or it disconnects.
 pub(super) async fn serve(shared: Arc<Shared>, accepted: Accepted) -> Result<(), ConnectionError> {
     let Some(_place) = Place::take(&shared) else {
         let text = format!("this node reads logs for {SERVED_MAX} users already");
@@ -77,7 +76,7 @@ pub(super) async fn serve(shared: Arc<Shared>, accepted: Accepted) -> Result<(),
         }
         match then {
             Then::More => {}
-            // The first one says that all that was there is told, the others are signs of life.
+            // The first empty batch marks the end of the backlog. Later ones are keepalives.
             Then::Idle if is_live && signed.elapsed() < SIGN_EVERY => {}
             Then::Idle => {
                 (is_live, signed) = (true, Instant::now());
@@ -92,7 +91,7 @@ pub(super) async fn serve(shared: Arc<Shared>, accepted: Accepted) -> Result<(),
     }
 }
 
-/// Asks a node, and passes on what it says until nobody listens.
+/// Requests logs from a node and forwards them to `said` until they end or it is closed.
 pub(super) async fn ask(
     shared: Arc<Shared>,
     node: NodeId,
@@ -116,7 +115,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Calls a node at one of its addresses.
+/// Connects to a node, trying each address that `address` resolves to.
 pub(super) async fn dial(
     shared: &Shared,
     node: NodeId,

@@ -1,13 +1,14 @@
-//! The thread that keeps this node in touch with the others: it answers their calls, calls the
-//! managers, keeps the worker's session with the leader, and renews the certificate.
+//! The connection thread. It serves other nodes' requests, connects to the managers, maintains the
+//! worker's session with the leader and renews the certificate.
 //!
-//! The brain has a [`Links`] and never waits for it: what it says goes into bounded outboxes or is a
-//! few words to the thread; what is heard comes back as [`Heard`]. Who leads, who is a manager and
-//! which nodes there are, the brain says; here only connections are known. What a machine that
-//! proved nothing says reaches the brain only as one join, with its answer awaited.
+//! The event loop holds a [`Links`] and never blocks on it: outgoing messages go into bounded
+//! outboxes or the thread's command queue, and incoming ones arrive as [`Heard`] events. This
+//! module knows only about connections; the event loop supplies the leader, the managers and the
+//! nodes. An unauthenticated host can reach the event loop only with a single join request, whose
+//! response is awaited.
 //!
-//! **Invariant:** of one session all is heard in order, between its begin and its end, and has its
-//! number: what comes of an older one is for nobody.
+//! **Invariant:** a session's events are delivered in order between its start and its end, and
+//! carry its number. Events from an older session are ignored.
 
 mod ask;
 mod book;
@@ -54,82 +55,83 @@ use crate::model::peer::{
 };
 use crate::model::schema::BASE_LEVEL;
 
-/// Words to the thread that wait; the brain's commands in flight are fewer. What does not fit is
-/// dropped: forwards are repeated, probes too.
+/// Capacity of the thread's command queue, which exceeds the event loop's limit on pending
+/// commands. Overflow is dropped; forwards and probes are retried.
 const ORDERS_MAX: usize = 2_048;
 
-/// Where the answer to a machine or a node goes. Dropping it tells that there is none now.
+/// The response channel for a request from another host. Dropping it means that no response is
+/// available now.
 pub(in crate::daemon) type AnswerTo<T> = Sender<Result<T, Refusal>>;
 
-/// What is heard from other nodes.
+/// An event from the connection thread.
 #[derive(Debug)]
 pub(in crate::daemon) enum Heard {
-    /// Another manager's consensus says something.
+    /// A Raft message from another manager.
     Peer { from: NodeId, bytes: Vec<u8> },
-    /// The way to another manager's consensus is there (again).
+    /// The Raft connection to another manager is established.
     Reachable { peer: NodeId },
-    /// A node began a session with this leader. It ends when `outbox` is dropped.
+    /// A node opened a session with this leader. Dropping `outbox` closes it.
     Began {
         node: NodeId,
         number: u64,
-        /// What its certificate lets it be.
+        /// The role in the node's certificate.
         role: Role,
         certified: Certified,
         present: Box<Present>,
         from: SocketAddr,
         outbox: Outbox,
     },
-    /// It reports.
+    /// A node sent a status report.
     Report { node: NodeId, number: u64, report: serve::Waiting },
-    /// Its description has changed.
+    /// A node's description changed.
     Described { node: NodeId, number: u64, description: Vec<u8> },
-    /// It has nothing else to say.
+    /// A node sent a heartbeat.
     Alive { node: NodeId, number: u64, _word: serve::Word },
-    /// Its session is over.
+    /// A node's session ended.
     Ended { node: NodeId, number: u64, parting: Parting },
-    /// It has joined and could not begin to run.
+    /// A node joined but failed to start.
     Withdrawn { node: NodeId },
-    /// This node's session with the leader began. It ends when `outbox` is dropped.
+    /// This node opened a session with the leader. Dropping `outbox` closes it.
     Opened { number: u64, leader: NodeId, outbox: Outbox },
-    /// Its assignments.
+    /// The leader sent assignments.
     Assigned { number: u64, bytes: Vec<u8> },
-    /// What it is told of the cluster's services.
+    /// The leader sent a mesh update.
     Mesh { number: u64, bytes: Vec<u8> },
-    /// The leader has answered what was sent to it at this time.
+    /// The leader acknowledged the heartbeat that was sent at `at`.
     Leader { number: u64, at: Time },
-    /// What else the leader tells.
+    /// The leader sent another kind of session update.
     Told { number: u64, told: Told },
-    /// The session is over.
+    /// This node's session ended.
     Lost { number: u64 },
-    /// The leader wants no session with this node, or a manager says that it is none of the cluster's.
+    /// The leader rejected this node's session, or a manager reported that it was removed.
     Refused { refusal: Refusal },
-    /// Another manager passes a command on.
+    /// Another manager forwarded a command.
     ForwardAsked { from: NodeId, bytes: Vec<u8>, answer: Sender<Vec<u8>> },
-    /// The leader's answer to a command; none when it cannot be reached.
+    /// The leader's response to a forwarded command, or `None` if it was unreachable.
     Forwarded { request: RequestId, answer: Option<Vec<u8>> },
-    /// A machine wants to become a node.
+    /// A join request.
     JoinAsked { join: Box<Join>, from: SocketAddr, answer: AnswerTo<Joined> },
-    /// A node wants its next certificate.
+    /// A certificate renewal request.
     RenewAsked { node: NodeId, csr: Vec<u8>, answer: AnswerTo<Renewed> },
-    /// The kernel of a silent node answers.
+    /// An unresponsive node's host answered a probe.
     Host { node: NodeId },
-    /// Addresses, routes or devices of this machine have come or gone.
+    /// This host's addresses, routes, devices or volumes changed.
     Machine,
-    /// Machines of names that were looked up are here.
+    /// The result of a hostname lookup.
     Found { addresses: Vec<IpAddr> },
-    /// This node has another certificate.
+    /// This node's certificate was renewed.
     Renewed { role: Role },
 }
 
-/// What the brain wants of the thread.
+/// A command from the event loop to the connection thread.
 #[derive(Debug)]
 enum Order {
-    /// Carry what this drain gives to another manager's consensus.
+    /// Send the Raft messages from `drain` to another manager.
     Peer {
         node: NodeId,
         drain: Drain,
     },
-    /// Tell a manager that has called, and that is none any more, that its epoch is over.
+    /// Notify a former manager that still connects that its epoch has ended.
     GivenUp {
         node: NodeId,
         bytes: Vec<u8>,
@@ -161,21 +163,21 @@ enum Order {
         address: String,
         work: Box<ExecWork>,
     },
-    /// Let silent nodes know where this one is.
+    /// Connect to nodes without a session so that they learn this node's address.
     Knock {
         addresses: Vec<String>,
     },
-    /// Look names of machines up.
+    /// Resolve hostnames.
     Find {
         names: Vec<String>,
     },
     Renew,
     Volumes(VolumeQuery),
-    /// Write the certificate and the roots.
+    /// Persist the certificate and the roots.
     Keep,
 }
 
-/// What brain and thread both know.
+/// State shared between the event loop and the connection thread.
 #[derive(Debug)]
 struct Shared {
     node: NodeId,
@@ -183,7 +185,7 @@ struct Shared {
     events: Events,
     clock: Clock,
     vault: Vault,
-    /// What the node says of itself at the start of a session.
+    /// The base of the node description that is sent at the start of a session.
     description: NodeDescription,
     numbers: AtomicU64,
     book: Mutex<Book>,
@@ -192,36 +194,36 @@ struct Shared {
     /// Wakes the calls that a change of the book makes obsolete.
     watch: watch::Watch,
     credentials: Mutex<Credentials>,
-    /// Held while they are written.
+    /// Held while the credentials are written.
     writing: smol::lock::Mutex<()>,
     forwarder: Forwarder,
     runtime: Arc<Runtime>,
     stale_images: StaleImages,
-    /// Bytes of reports that wait for the brain.
+    /// Total size of the reports queued for the event loop.
     reports: Arc<AtomicUsize>,
-    /// Streams that logs are read for.
+    /// Number of log streams being served.
     logs_served: AtomicUsize,
-    /// Processes that run for users of other managers, and those that have no user any more.
+    /// Number of attached and of detached processes running for other managers.
     execs_served: AtomicUsize,
     execs_left: AtomicUsize,
     /// Limits the volume queries that are served at once.
     volume_queries: smol::lock::Semaphore,
 }
 
-/// What the thread is made with.
+/// The inputs for starting the connection thread.
 pub(in crate::daemon) struct Setup {
     pub(in crate::daemon) endpoint: Endpoint,
     pub(in crate::daemon) credentials: Credentials,
     pub(in crate::daemon) listen: SocketAddr,
     pub(in crate::daemon) events: Events,
     pub(in crate::daemon) clock: Clock,
-    /// Keeps the certificate.
+    /// Persists the credentials.
     pub(in crate::daemon) vault: Vault,
     pub(in crate::daemon) description: NodeDescription,
-    /// `host:port` that others reach this node at.
+    /// The `host:port` that this node advertises.
     pub(in crate::daemon) advertise: String,
     pub(in crate::daemon) managers: Vec<ManagerAddress>,
-    /// Has the logs that other nodes may ask for.
+    /// Serves other nodes' log and exec requests.
     pub(in crate::daemon) runtime: Arc<Runtime>,
     pub(in crate::daemon) stale_images: StaleImages,
 }
@@ -229,27 +231,27 @@ pub(in crate::daemon) struct Setup {
 /// Why roots cannot be trusted.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::daemon) enum TrustError {
-    /// They are of no use.
+    /// The roots are invalid.
     #[error(transparent)]
     Roots(#[from] PkiError),
 }
 
-/// The thread's end in the brain. Dropping it ends the thread.
+/// The event loop's handle to the connection thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(in crate::daemon) struct Links {
     shared: Arc<Shared>,
     seats: Seats,
     orders: Sender<Order>,
-    /// Towards each other manager's consensus.
+    /// The Raft message queue for each other manager.
     outboxes: BTreeMap<NodeId, Outbox>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Links {
-    /// Listens, and starts the thread.
+    /// Binds the listener and starts the thread.
     ///
     /// # Errors
-    /// When the address is taken or not of this machine, or there is no thread to be had.
+    /// If the address is in use or not local, or the thread cannot be spawned.
     pub(in crate::daemon) fn start(setup: Setup) -> io::Result<Self> {
         let Setup {
             endpoint,
@@ -301,24 +303,25 @@ impl Links {
         Ok(Self { shared, seats, orders, outboxes: BTreeMap::new(), thread: Some(thread) })
     }
 
-    /// Other nodes are at these addresses.
+    /// Tells the listener the addresses of the cluster's nodes.
     pub(in crate::daemon) fn expect(&self, nodes: BTreeSet<IpAddr>) {
         self.seats.expect(nodes);
     }
 
-    /// Where the other managers are; `talk`: this node has a manager that talks with theirs.
+    /// Sets the manager addresses. If `talk`, this node is a manager and maintains Raft connections
+    /// to them.
     pub(in crate::daemon) fn set_managers(&mut self, managers: &[ManagerAddress], talk: bool) {
         let others = managers.iter().filter(|it| it.node != self.shared.node);
         let managers: BTreeMap<NodeId, String> =
             others.map(|it| (it.node, it.address.clone())).collect();
-        // What is connected to where one was is of no use any more.
+        // Drop the connections to managers that moved or were removed.
         let before = self.shared.book().managers.clone();
         self.outboxes.retain(|node, _| {
             talk && managers.contains_key(node) && managers.get(node) == before.get(node)
         });
         let mut new: Vec<NodeId> = managers.keys().copied().filter(|_| talk).collect();
         new.retain(|node| !self.outboxes.contains_key(node));
-        // First, so that who is to call them finds where they are.
+        // Update the book first, because the tasks started below read their addresses from it.
         self.change(|book| (book.managers, book.is_manager) = (managers, talk));
         for node in new {
             // The queue outlives connections. Raft entries are already at the cluster's level.
@@ -329,18 +332,18 @@ impl Links {
         }
     }
 
-    /// Who leads, as far as this node's manager or the session says.
+    /// Sets the current leader, and whether it is this node.
     pub(in crate::daemon) fn set_leader(&self, leader: Option<NodeId>, leads: bool) {
         self.change(|book| (book.leader, book.leads) = (leader, leads));
     }
 
-    /// After the session that there is, no other one is begun: the daemon ends.
+    /// Prevents new sessions because the daemon is stopping.
     pub(in crate::daemon) fn part(&self) {
         self.change(|book| book.parting = true);
     }
 
-    /// This node has another address: what it has connected from the last one is over. `advertise` is
-    /// where others are told to reach it, where they do not see that themselves.
+    /// Resets the connections after this node's address changed. `advertise` is the new advertise
+    /// address, unless peers take it from the connection's source.
     pub(in crate::daemon) fn moved(&mut self, advertise: Option<String>) {
         self.outboxes.clear();
         self.change(|book| {
@@ -373,19 +376,20 @@ impl Links {
         }
     }
 
-    /// What gossip says of managers.
+    /// Sets the hints from gossip.
     pub(in crate::daemon) fn set_hints(&self, hints: Hints) {
         if self.shared.book().hints != hints {
             self.change(|book| book.hints = hints);
         }
     }
 
-    /// Who leads, and where.
+    /// The current leader and its address.
     pub(in crate::daemon) fn leader(&self) -> Option<ManagerAddress> {
         self.shared.book().leader()
     }
 
-    /// Passes a command on; answered by [`Heard::Forwarded`]. False when it cannot be now.
+    /// Forwards a command. The response arrives as [`Heard::Forwarded`]. Returns false if it cannot
+    /// be queued.
     pub(in crate::daemon) fn forward(
         &self,
         request: RequestId,
@@ -395,17 +399,18 @@ impl Links {
         self.order(Order::Forward { request, leader, bytes })
     }
 
-    /// Looks whether a node's kernel answers; [`Heard::Host`] if so.
+    /// Probes a node's host. A response arrives as [`Heard::Host`].
     pub(in crate::daemon) fn probe(&self, node: NodeId, address: String) {
         self.order(Order::Probe { node, address });
     }
 
-    /// Connects to these silent nodes, and says nothing: who hears no manager calls back.
+    /// Connects to these nodes without sending anything. A node without a session connects back.
     pub(in crate::daemon) fn knock(&self, addresses: Vec<String>) {
         self.order(Order::Knock { addresses });
     }
 
-    /// Asks a node for logs; what it says goes to `said`. Its end is dropped when it cannot be asked.
+    /// Requests logs from a node. Responses go to `said`, which is dropped if the request cannot be
+    /// queued.
     pub(in crate::daemon) fn ask_logs(
         &self,
         node: NodeId,
@@ -432,21 +437,23 @@ impl Links {
         self.order(Order::Exec { node, address, work });
     }
 
-    /// Looks names of machines up; [`Heard::Found`] tells what is known of them.
+    /// Resolves hostnames. The result arrives as [`Heard::Found`].
     pub(in crate::daemon) fn find(&self, names: Vec<String>) {
         self.order(Order::Find { names });
     }
 
-    /// Gets another certificate; [`Heard::Renewed`] when it is there.
+    /// Renews the certificate. Success is reported as [`Heard::Renewed`].
     pub(in crate::daemon) fn renew(&self) {
         self.order(Order::Renew);
     }
 
-    /// Trusts these roots and no others. They are written beside: a start before that is told them again.
+    /// Replaces the trusted roots and persists them in the background. A node that restarts before
+    /// the write receives them again.
     pub(in crate::daemon) fn trust_roots(&self, roots: Vec<Root>) -> Result<(), TrustError> {
         self.shared.endpoint.trust().set_roots(roots.clone())?;
         let mut credentials = self.shared.credentials();
-        // Where the own certificate is not of them, the next one comes with them.
+        // If these roots did not issue the current certificate, they are persisted with the next
+        // one.
         if credentials.roots() != roots
             && let Ok(next) = credentials.trusting(roots)
         {
@@ -458,33 +465,32 @@ impl Links {
         Ok(())
     }
 
-    /// Whom the node proves itself with and trusts.
+    /// The TLS endpoint, which holds this node's identity and trusted roots.
     pub(in crate::daemon) fn endpoint(&self) -> &Endpoint {
         &self.shared.endpoint
     }
 
-    /// Which certificate that is.
+    /// The root and issue time of the current certificate.
     pub(in crate::daemon) fn certified(&self) -> Certified {
         let verified = self.shared.credentials().verified();
         Certified { root: verified.root, issued: verified.validity.not_before }
     }
 
-    /// What the node proves itself with.
     pub(in crate::daemon) fn credentials(&self) -> Credentials {
         self.shared.credentials().clone()
     }
 
-    /// Ends all connections and the thread.
+    /// Closes all connections and joins the thread.
     pub(in crate::daemon) fn finish(mut self) {
         self.outboxes.clear();
-        // Also where the queue has no room for a word more.
+        // Closing works even if the queue is full.
         self.orders.close();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
             log::error!("the thread of the connections ended badly");
         }
-        // A certificate on its way to the disk would come after the end of what it was for.
+        // Wait for a pending credentials write, which must not land after the caller's cleanup.
         self.shared.vault.settled();
     }
 
@@ -527,7 +533,7 @@ impl Shared {
 
     fn wake(&self) {
         self.watch.notify();
-        // One that waits stands for all.
+        // One pending notification is enough.
         if self.changed.try_send(()).is_err() {
             log::trace!("the session is awake");
         }
@@ -537,19 +543,19 @@ impl Shared {
         self.numbers.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Tells the brain, which ends this thread before it ends itself.
+    /// Sends an event to the event loop, which stops this thread before it exits.
     async fn tell(&self, heard: Heard) {
         if self.events.send(Event::Link(heard)).await.is_err() {
             log::debug!("something was heard after the daemon stopped");
         }
     }
 
-    /// Tells the brain if it can take it now.
+    /// Sends an event to the event loop without waiting. Returns false if that is not possible.
     fn try_tell(&self, heard: Heard) -> bool {
         self.events.try_send(Event::Link(heard)).is_ok()
     }
 
-    /// Why only the leader can do this, and who that is.
+    /// A refusal that redirects to the leader.
     fn not_leader(&self) -> Refusal {
         Refusal::NotLeader { leader: self.book().leader() }
     }

@@ -1,4 +1,5 @@
-//! The thread itself: what runs on it, and what the brain orders.
+//! The connection thread's main loop: spawns its background tasks and executes the event loop's
+//! commands.
 
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use super::{Order, Shared, ask, changes, exec, images, logs, own_session, peer, 
 use crate::daemon::execs;
 use crate::host::peers::Listener;
 
-/// Starts tasks of the thread, as long as it runs.
+/// Spawns tasks on the thread's executor while it exists.
 #[derive(Clone, Debug)]
 pub(super) struct Tasks(Weak<LocalExecutor<'static>>);
 
@@ -22,7 +23,7 @@ impl Tasks {
     }
 }
 
-/// The thread: until the brain closes its orders.
+/// Runs the thread until the event loop closes the command queue.
 pub(super) fn run(
     shared: &Arc<Shared>,
     listener: Listener,

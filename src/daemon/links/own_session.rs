@@ -1,6 +1,8 @@
-//! This node's session with the leader: it looks for the leader, and hears what it is to run.
+//! Maintains this node's session connection: finds the leader and receives its assignments and
+//! updates.
 //!
-//! While this node's own manager leads, there is none: its worker is told directly.
+//! While this node's manager is the leader there is no session, and the worker receives updates
+//! directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,31 +21,33 @@ use crate::host::peers::{Connection, ConnectionError, DialError, Dialled, Outbox
 use crate::logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
 use crate::model::peer::{Call, ManagerAddress, Message, Present, Refusal};
 
-/// Between two tries to find the leader.
+/// Delay between attempts to find the leader.
 const RETRY: Duration = Duration::from_millis(300);
 
-/// The wait after a session that ended in order: there is a new one to be had.
+/// Reconnect delay after a session closed cleanly.
 const RETRY_SOON: Duration = Duration::from_millis(20);
 
-/// The longest wait after the leader refused a session: each is twice the last one. And the one after a manager
-/// has said that this node was removed.
+/// Maximum of the exponential backoff after a rejected session. Also the delay after a manager
+/// reported this node as removed.
 const RETRY_REFUSED: Duration = Duration::from_secs(10);
 
-/// A session that the brain ends after less is short; after so many of these in a row it is no use to hurry.
+/// A session that the event loop closes within this time is short. After `SHORT_MAX` short sessions
+/// in a row, reconnecting backs off.
 const SHORT: Span = Span::from_secs(1);
 const SHORT_MAX: u32 = 5;
 
-/// Managers that one may be sent on to before it waits.
+/// Maximum number of leader redirects per attempt.
 const HOPS_MAX: usize = 4;
 
-/// What the node says of itself in a session that begins; one that is too long the leader refuses, in words.
+/// Encodes the node's description for a new session. If it is too long, the leader rejects the
+/// session with an error.
 fn description(shared: &Shared, level: u32) -> Vec<u8> {
     let description = facts::as_of_now(&shared.description, &shared.runtime);
     shared.book().told = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()
 }
 
-/// Finds the leader and stays in touch with it, until the thread ends.
+/// Finds the leader and maintains a session with it until the thread exits.
 pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
     let (mut turn, mut refused, mut short) = (0, RETRY, 0);
     let (mut restarted, mut hinted) = (true, None);
@@ -125,7 +129,7 @@ async fn pause(shared: &Shared, book: &Book, changes: &Receiver<()>, wait: Durat
     or(timeout, changed).await;
 }
 
-/// The leader, by its own manager's word, or by any manager's; else why there is none just now.
+/// Connects to the leader, as named by this node's manager or by a redirect from any manager.
 async fn find(
     shared: &Shared,
     book: &Book,
@@ -136,7 +140,7 @@ async fn find(
         let (node, address) = book.managers.iter().nth(*turn % book.managers.len().max(1))?;
         Some(ManagerAddress { node: *node, address: address.clone() })
     };
-    // Who says that it leads is asked every other time: it may lie, or not be reached.
+    // Follow the gossip hint only on every other attempt, since it may be false or unreachable.
     let said = book.hints.leader.filter(|_| turn.is_multiple_of(2));
     let said = said
         .and_then(|node| Some(ManagerAddress { node, address: book.managers.get(&node)?.clone() }));
@@ -169,7 +173,7 @@ async fn find(
     Err(none())
 }
 
-/// Ends the session when another one is to be begun.
+/// Returns when the session must be replaced by a new one.
 async fn until_stale(
     shared: &Shared,
     with: NodeId,
@@ -195,15 +199,15 @@ async fn until_stale(
     Ok(())
 }
 
-/// What is heard in a session.
+/// Handles a session's incoming messages.
 struct Ears<'a> {
     shared: &'a Shared,
     number: u64,
-    /// Pings count from here.
+    /// The origin of ping timestamps.
     began: Time,
-    /// Beginning of assignments, or of what is told of services.
+    /// The chunks received so far of a multi-part assignment or mesh update.
     parts: Vec<u8>,
-    /// Says that the session cannot go on.
+    /// Signals that the session must be reset.
     ended: async_channel::Sender<()>,
 }
 
@@ -237,7 +241,7 @@ impl<'a> Ears<'a> {
                 Some(Heard::Mesh { number, bytes: whole })
             }
             Message::Told(told) => Some(Heard::Told { number, told }),
-            // The call does not carry these.
+            // These messages are not valid in this direction of a session.
             Message::Hello(_)
             | Message::Welcome(_)
             | Message::Refused(_)

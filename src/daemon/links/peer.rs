@@ -1,4 +1,5 @@
-//! The way to another manager's consensus: dialled anew whenever it breaks. And how any manager is called.
+//! Outgoing Raft connections, redialled whenever they fail, and the dialling logic for all requests
+//! to managers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,21 +15,21 @@ use crate::host::peers::{DialError, Dialled, Drain, Expected, PORT, ResolveError
 use crate::logic::raft::{codec, io as raft};
 use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
 
-/// The wait before a manager that could not be called is called again; it doubles.
+/// Initial delay of the exponential redial backoff.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// The longest.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Before one that was a manager, and calls as one still, is heard again: its call has failed, or it was told.
+/// How long a former manager's connections are ignored: after an attempt to notify it, and after a
+/// successful notification.
 const HEAR_AGAIN: Span = Span::from_secs(5);
 const TOLD_FOR: Span = Span::from_secs(60);
 
-/// The epoch that a cluster begins with: nobody is of an older one.
+/// The epoch of a new cluster. No manager can have an older one.
 const FIRST_EPOCH: u64 = 1;
 
 impl Links {
-    /// Tells another manager's consensus something. May be lost.
+    /// Sends a Raft message to another manager. Delivery is not guaranteed.
     pub(in crate::daemon) fn raft(&self, to: NodeId, message: &raft::Message) {
         let bytes = match codec::encode_message(message) {
             Ok(bytes) => bytes,
@@ -47,7 +48,7 @@ impl Links {
     }
 }
 
-/// Carries what the drain gives, until its outbox is gone.
+/// Sends the messages from `drain`, redialling as needed, until its outbox is dropped.
 pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: Drain) {
     let (mut wait, mut hurried) = (RETRY_MIN, false);
     while !drain.is_over() {
@@ -82,7 +83,7 @@ pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: Drain) {
             }
             Some(Err(err)) => log::debug!("the manager of node {node}: {}", chain::text(&err)),
         }
-        // What waits is old by then.
+        // Queued messages would be stale by the time of the next connection.
         drain.clear();
         shared
             .unless(|book| book.incoming(node).opened != opened, async { Timer::after(wait).await })
@@ -91,7 +92,8 @@ pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: Drain) {
     }
 }
 
-/// Where a manager was reached last, where gossip says that it is, and who has knocked.
+/// A manager's candidate addresses: its last known one, the gossip hint and the source of the last
+/// knock.
 pub(super) async fn addresses(
     shared: &Shared,
     manager: &ManagerAddress,
@@ -115,7 +117,7 @@ pub(super) async fn addresses(
     Ok(addresses)
 }
 
-/// Calls a manager where it may be.
+/// Connects to a manager, trying each candidate address.
 pub(super) async fn dial(
     shared: &Shared,
     manager: &ManagerAddress,
@@ -127,9 +129,10 @@ pub(super) async fn dial(
     .await
 }
 
-/// Makes a call to a manager where it may be. Where another node answers and `any` manager will do, that one is
-/// asked: all that were known may have been replaced while this node was off. It may also be of a majority that was
-/// given up, so it cannot say that this node was removed.
+/// Sends a request to a manager, trying each candidate address. If a different node answers and
+/// `any` is set, that manager is used, because all known managers may have been replaced while this
+/// node was offline. Its claim that this node was removed is ignored, since it may have been left
+/// behind by `--force-new-cluster`.
 pub(super) async fn reach<T>(
     shared: &Shared,
     manager: &ManagerAddress,
@@ -145,7 +148,7 @@ pub(super) async fn reach<T>(
                 Ok(made) => return Ok(made),
                 Err(DialError::Refused { refusal: Refusal::Removed, .. })
                     if matches!(expected, Expected::AnyManager) => {}
-                // It is the right one, and has said where to ask: a guess has nothing to add.
+                // The manager itself responded, so the other candidate addresses are irrelevant.
                 Err(err @ DialError::Refused { .. }) => return Err(err.into()),
                 Err(err) => {
                     if any && matches!(err, DialError::OtherNode { .. }) {
@@ -160,9 +163,9 @@ pub(super) async fn reach<T>(
     Err(failed)
 }
 
-/// A manager that is none any more, or was removed, wants to talk with consensus, and is not heard. But it may be of
-/// an epoch that is over and not know, and lead what is left of a majority that was given up. Consensus tells that
-/// to all who are of an older epoch than its own, so also to who says a word of none.
+/// Handles a rejected Raft connection from a demoted or removed manager. It may be unaware that its
+/// epoch has ended and still lead the managers left behind by `--force-new-cluster`. Raft notifies
+/// any sender from an older epoch, so this injects a message from it with epoch 0.
 pub(super) fn hear_former(shared: &Shared, node: NodeId, from: IpAddr) {
     {
         let (mut book, now) = (shared.book(), shared.clock.mono());
@@ -180,13 +183,13 @@ pub(super) fn hear_former(shared: &Shared, node: NodeId, from: IpAddr) {
     }
 }
 
-/// Calls a manager that has called and is none any more, and tells it what consensus has to say: that its epoch
-/// is over. Whether that is true for it, its own consensus decides.
+/// Connects to a former manager and delivers Raft's notice that its epoch has ended. The
+/// recipient's Raft decides whether that applies to it.
 pub(super) async fn tell_given_up(shared: Arc<Shared>, node: NodeId, bytes: Vec<u8>) {
     let address = {
         let book = shared.book();
         let Some(ip) = book.callers.get(&node).copied() else { return };
-        // Where it listens is not known here any more: at the port of this one, most likely.
+        // Its port is no longer known, so assume the same as this node's.
         let port = book.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         SocketAddr::new(ip, port.unwrap_or(PORT))
     };
@@ -206,16 +209,13 @@ pub(super) async fn tell_given_up(shared: Arc<Shared>, node: NodeId, bytes: Vec<
     }
 }
 
-/// Why a manager cannot be called.
+/// Why a manager could not be reached.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
-    /// Its address cannot be used.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// The call failed.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// No manager is known.
     #[error("no manager is known that could be called")]
     NoAddress,
 }

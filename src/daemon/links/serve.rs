@@ -1,4 +1,5 @@
-//! Other nodes' calls: accepted, and answered with the brain's help.
+//! Accepts connections from other nodes and serves their requests, mostly by passing them to the
+//! event loop.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,15 +15,15 @@ use crate::host::peers::{
 use crate::logic::manager::wire::REPORT_BYTES_MAX;
 use crate::model::peer::{Call, Caller, Message, Parting, Present, Refusal};
 
-/// Bytes of reports that wait for the brain, besides one more. Who brings another one loses its session,
-/// and tells everything in the next one.
+/// Limit on the total size of reports queued for the event loop; one report may overshoot it. A
+/// node that sends another loses its session and resends its full state in the next one.
 const REPORTS_BYTES_MAX: usize = 16 << 20;
 
-/// Words of one session that wait for the brain. Who brings more loses it, too: the room for words of all
-/// is not one node's.
+/// Limit on one session's messages queued for the event loop, so that a single node cannot fill the
+/// shared queue. A node that exceeds it loses its session.
 const WORDS_MAX: usize = 512;
 
-/// A word of a session that waits for the brain, and counts until it is dropped.
+/// A token that counts one of a session's queued messages until it is dropped.
 #[derive(Clone, Debug, Default)]
 pub(in crate::daemon) struct Word(Arc<()>);
 
@@ -32,7 +33,7 @@ impl Word {
     }
 }
 
-/// A report that waits for the brain, and counts until it is dropped.
+/// A report queued for the event loop. Counts against the limits until it is dropped.
 #[derive(Debug)]
 pub(in crate::daemon) struct Waiting {
     pub(in crate::daemon) bytes: Vec<u8>,
@@ -41,7 +42,7 @@ pub(in crate::daemon) struct Waiting {
 }
 
 impl Waiting {
-    /// `None` where too much waits already.
+    /// Returns `None` if a limit is exceeded.
     fn new(all: &Arc<AtomicUsize>, word: &Word, bytes: Vec<u8>) -> Option<Self> {
         let before = all.fetch_add(bytes.len(), Ordering::Relaxed);
         let waiting = Self { bytes, all: Arc::clone(all), _word: word.clone() };
@@ -55,8 +56,8 @@ impl Drop for Waiting {
     }
 }
 
-/// Accepts connections until the thread ends, each in a task of its own. How many there may be, the
-/// listener's seats say.
+/// Accepts connections until the thread exits and serves each in its own task. The listener's
+/// permits limit their number.
 pub(super) async fn accept(shared: Arc<Shared>, listener: Listener, tasks: Tasks) {
     loop {
         let incoming = listener.accept().await;
@@ -103,7 +104,7 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
     }
 }
 
-/// The call begins, if this manager leads.
+/// Completes the handshake if this manager is the leader, otherwise redirects the caller.
 async fn led(shared: &Shared, accepted: Accepted) -> Result<Option<Welcomed>, ConnectionError> {
     if shared.book().leads {
         return accepted.welcome().await.map(Some);
@@ -112,7 +113,7 @@ async fn led(shared: &Shared, accepted: Accepted) -> Result<Option<Welcomed>, Co
     Ok(None)
 }
 
-/// What the brain answered, or that it did not.
+/// Converts the event loop's response, or its absence, to a message.
 fn answered<T>(
     answer: Result<Result<T, Refusal>, async_channel::RecvError>,
     message: impl FnOnce(T) -> Message,
@@ -156,7 +157,7 @@ async fn raft(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<(), C
     let welcomed = accepted.welcome().await?;
     let number = shared.book().incoming.entry(from).or_default().open();
     shared.watch.notify();
-    // Nothing is ever said here; the outbox keeps the call open.
+    // Nothing is sent in this direction. The outbox only keeps the connection open.
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
     let carried = welcomed.connection.carry(&drain, |message| {
         if let Message::Raft(bytes) = message
@@ -192,7 +193,7 @@ async fn session(
     };
     let number = shared.number();
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
-    // It is held by the brain alone, which so ends the session.
+    // The event loop owns the only outbox and closes the session by dropping it.
     shared.tell(Heard::Began { node, number, role, certified, present, from, outbox }).await;
     let (ended, end) = async_channel::bounded(1);
     let end_now = |why: &str| {
@@ -204,7 +205,7 @@ async fn session(
     let (mut parts, mut parting, word) = (Vec::new(), Parting::Silent, Word::default());
     let carried = welcomed.connection.carry(&drain, |message| {
         let heard = match message {
-            // What waits already says as much.
+            // A queued message already proves liveness.
             Message::Ping(_) if word.waiting() > 0 => return,
             Message::Ping(_) => Heard::Alive { node, number, _word: word.clone() },
             Message::Part(bytes) if parts.len() + bytes.len() <= REPORT_BYTES_MAX => {

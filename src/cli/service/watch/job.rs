@@ -1,4 +1,4 @@
-//! How far a job is: its tasks are to end, each once.
+//! Progress of a job, whose tasks each run to completion once.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::cli::query::short;
 use crate::model::engine::task::Task;
 
 impl Watch {
-    /// Takes one look at a job.
+    /// Processes one poll result for a job.
     pub(super) fn step_job(&mut self, seen: &Seen) -> Option<End> {
         let places = newest(seen);
         let count = |is: fn(&Task) -> bool| places.values().filter(|task| is(task)).count() as u64;

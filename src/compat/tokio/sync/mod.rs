@@ -1,4 +1,4 @@
-//! Channels and locks that are waited for without blocking the thread.
+//! Async channels and locks.
 
 pub mod mpsc;
 pub mod watch;

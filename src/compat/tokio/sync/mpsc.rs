@@ -1,17 +1,17 @@
-//! Queues with many senders and one receiver, on async-channel.
+//! Multi-producer, single-consumer channels, built on async-channel.
 
 use std::fmt;
 
 use async_channel::TrySendError as Refused;
 
-/// A queue of at most `capacity` values.
+/// Creates a bounded channel.
 #[must_use]
 pub fn channel<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     let (sender, receiver) = async_channel::bounded(capacity);
     (Sender(sender), Receiver(receiver))
 }
 
-/// A queue without a limit: what fills it must have one.
+/// Creates an unbounded channel. The producer must limit how much it sends.
 #[must_use]
 pub fn unbounded_channel<T>() -> (UnboundedSender<T>, UnboundedReceiver<T>) {
     let (sender, receiver) = async_channel::unbounded();
@@ -23,10 +23,10 @@ pub fn unbounded_channel<T>() -> (UnboundedSender<T>, UnboundedReceiver<T>) {
 pub struct Sender<T>(async_channel::Sender<T>);
 
 impl<T> Sender<T> {
-    /// Puts a value in if there is room.
+    /// Sends a value without waiting.
     ///
     /// # Errors
-    /// Gives the value back when the queue is full or its receiver is gone.
+    /// Returns the value if the channel is full or the receiver was dropped.
     pub fn try_send(&self, value: T) -> Result<(), SendError<T>> {
         self.0.try_send(value).map_err(SendError::from)
     }
@@ -43,7 +43,7 @@ impl<T> Clone for Sender<T> {
 pub struct Receiver<T>(async_channel::Receiver<T>);
 
 impl<T> Receiver<T> {
-    /// The next value; `None` when there is none and all senders are gone.
+    /// Receives a value. Returns `None` once the channel is empty and all senders are dropped.
     pub async fn recv(&mut self) -> Option<T> {
         self.0.recv().await.ok()
     }
@@ -54,10 +54,10 @@ impl<T> Receiver<T> {
 pub struct UnboundedSender<T>(async_channel::Sender<T>);
 
 impl<T> UnboundedSender<T> {
-    /// Puts a value in.
+    /// Sends a value.
     ///
     /// # Errors
-    /// Gives the value back when the receiver is gone.
+    /// Returns the value if the receiver was dropped.
     pub fn send(&self, value: T) -> Result<(), SendError<T>> {
         self.0.try_send(value).map_err(SendError::from)
     }
@@ -74,13 +74,13 @@ impl<T> Clone for UnboundedSender<T> {
 pub struct UnboundedReceiver<T>(async_channel::Receiver<T>);
 
 impl<T> UnboundedReceiver<T> {
-    /// The next value; `None` when there is none and all senders are gone.
+    /// Receives a value. Returns `None` once the channel is empty and all senders are dropped.
     pub async fn recv(&mut self) -> Option<T> {
         self.0.recv().await.ok()
     }
 }
 
-/// A value that could not be put into a queue.
+/// A value that could not be sent.
 pub struct SendError<T>(pub T);
 
 impl<T> From<Refused<T>> for SendError<T> {

@@ -1,4 +1,4 @@
-//! One value that is replaced as a whole, and those who wait for its changes.
+//! A watch channel: holds the latest value and notifies receivers when it changes.
 
 use std::fmt;
 use std::ops::Deref;
@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use event_listener::Event;
 
-/// A value with one sender. The receiver has seen the first value.
+/// Creates a watch channel. The initial value is marked as seen.
 #[must_use]
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let shared = Arc::new(Shared {
@@ -22,7 +22,7 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 
 struct Shared<T> {
     value: RwLock<T>,
-    /// Changes so far. Written under the lock of `value`.
+    /// Number of sends so far. Written under the lock of `value`.
     version: AtomicU64,
     closed: AtomicBool,
     receivers: AtomicUsize,
@@ -31,7 +31,7 @@ struct Shared<T> {
 
 impl<T> Shared<T> {
     fn read(&self) -> RwLockReadGuard<'_, T> {
-        // A value is replaced by one assignment, so one that panicked left a whole one.
+        // Poisoning is harmless: the value is replaced by a single assignment.
         self.value.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -40,14 +40,14 @@ impl<T> Shared<T> {
     }
 }
 
-/// The one who replaces the value.
+/// The sending side of [`channel`].
 pub struct Sender<T>(Arc<Shared<T>>);
 
 impl<T> Sender<T> {
-    /// Replaces the value and wakes all who wait.
+    /// Replaces the value and wakes all waiting receivers.
     ///
     /// # Errors
-    /// Gives the value back when no receiver is left.
+    /// Returns the value if there are no receivers.
     pub fn send(&self, value: T) -> Result<(), SendError<T>> {
         if self.0.receivers.load(Ordering::Acquire) == 0 {
             return Err(SendError(value));
@@ -58,7 +58,7 @@ impl<T> Sender<T> {
             std::mem::replace(&mut *place, value)
         };
         self.0.changed.notify(usize::MAX);
-        // Behind the lock: what it takes with it may take long.
+        // Dropped outside the lock, because the destructor may be slow.
         drop(before);
         Ok(())
     }
@@ -77,21 +77,21 @@ impl<T> fmt::Debug for Sender<T> {
     }
 }
 
-/// One who looks at the value. It outlives the sender.
+/// The receiving side of [`channel`]. Can still read the value after the sender is dropped.
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    /// The version that was looked at last.
+    /// The last version marked as seen.
     seen: u64,
 }
 
 impl<T> Receiver<T> {
-    /// The value as it is now; a change stays unseen.
+    /// Borrows the current value without marking it as seen.
     #[must_use]
     pub fn borrow(&self) -> Ref<'_, T> {
         Ref(self.shared.read())
     }
 
-    /// The value as it is now, which is then seen.
+    /// Borrows the current value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
         let value = self.shared.read();
         self.seen = self.shared.version();
@@ -101,11 +101,12 @@ impl<T> Receiver<T> {
     /// Waits for a version that was not seen, and marks it seen.
     ///
     /// # Errors
-    /// When the sender is gone and its last version was seen.
+    /// If the sender was dropped and its last version has been seen.
     pub async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             let changed = self.shared.changed.listen();
-            // First: a version that was sent before the sender went is told.
+            // Read `closed` first, so that a value sent just before the sender was dropped is not
+            // missed.
             let closed = self.shared.closed.load(Ordering::Acquire);
             let version = self.shared.version();
             if version != self.seen {
@@ -119,10 +120,11 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Waits until the value is as wanted; looks at it before it asks whether the sender is there.
+    /// Waits until the value satisfies the predicate. Checks the value before checking for a closed
+    /// channel.
     ///
     /// # Errors
-    /// When the sender is gone and its last value is not as wanted.
+    /// If the sender was dropped and its last value does not satisfy the predicate.
     pub async fn wait_for(
         &mut self,
         mut wanted: impl FnMut(&T) -> bool,
@@ -134,7 +136,8 @@ impl<T> Receiver<T> {
                 wanted(&value)
             };
             if found {
-                // Not the guard from above: one that is given back in a loop is borrowed for good.
+                // Takes a new guard, because the borrow checker rejects returning the one above
+                // from a loop.
                 return Ok(Ref(self.shared.read()));
             }
             self.changed().await?;
@@ -142,7 +145,7 @@ impl<T> Receiver<T> {
     }
 }
 
-/// The clone has seen what its origin has.
+/// The clone inherits the seen version.
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         self.shared.receivers.fetch_add(1, Ordering::AcqRel);
@@ -162,7 +165,7 @@ impl<T> fmt::Debug for Receiver<T> {
     }
 }
 
-/// The value while it is looked at; the sender waits as long.
+/// A read guard on the value. The sender blocks while it is held.
 #[derive(Debug)]
 pub struct Ref<'a, T>(RwLockReadGuard<'a, T>);
 
@@ -174,7 +177,7 @@ impl<T> Deref for Ref<'_, T> {
     }
 }
 
-/// A value that nobody can see any more.
+/// A value that was not sent because there are no receivers.
 pub struct SendError<T>(pub T);
 
 impl<T> fmt::Debug for SendError<T> {
@@ -191,7 +194,7 @@ impl<T> fmt::Display for SendError<T> {
 
 impl<T> std::error::Error for SendError<T> {}
 
-/// The sender is gone.
+/// The sender was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecvError;
 
