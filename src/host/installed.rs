@@ -1,7 +1,7 @@
-//! The daemon that runs on this machine, as somebody finds it who wants to replace or remove it: which
-//! program it is, who started it, and how it is ended and started again.
+//! Finds the running daemon for upgrade or uninstall, determines its binary and who started it, and
+//! stops or restarts it.
 //!
-//! Containers, shims and proxy go on through all of this: only the daemon's own process is ended.
+//! Only the daemon process is stopped. Containers, shims and the proxy keep running.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -24,54 +24,48 @@ use super::process;
 use super::start::{self, StartError};
 use super::systemd::{self, SystemdError};
 
-/// How long a daemon may take to end; it takes less than 5 s. Then it is killed, which it is made for.
+/// Grace period before SIGKILL, which the daemon is designed to tolerate. A normal shutdown takes
+/// under 5 s.
 const END_WAIT: Duration = Duration::from_secs(60);
 
-/// How long a killed one may take to go.
+/// Time to wait for the exit after SIGKILL.
 const KILLED_WAIT: Duration = Duration::from_secs(10);
 
-/// Between two looks at one that ends just now.
+/// Poll interval while a daemon is exiting.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// What may go wrong.
+/// An error inspecting, stopping or starting the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum InstalledError {
-    /// It was found and cannot be looked at.
+    /// The daemon's process cannot be inspected.
     #[error("cannot look at the daemon (process {pid})")]
     Look {
-        /// Its process.
         pid: u32,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Nobody here could start it again.
+    /// skep did not start the daemon and so cannot restart it.
     #[error(
         "the daemon (process {pid}) was started by hand or by a service manager that skep does not \
          know: stop it there first"
     )]
     Foreign {
-        /// Its process.
         pid: u32,
     },
-    /// It cannot be ended.
+    /// The daemon cannot be stopped.
     #[error("cannot end the daemon (process {pid})")]
     End {
-        /// Its process.
         pid: u32,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// systemd refused.
     #[error(transparent)]
     Systemd(#[from] SystemdError),
-    /// It did not start.
     #[error(transparent)]
     Start(#[from] StartError),
 }
 
-/// Who started a daemon.
+/// How a daemon was started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Starter {
     /// systemd, as this unit.
@@ -80,24 +74,24 @@ enum Starter {
     Detached,
 }
 
-/// A daemon that runs.
+/// A running daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Running {
-    /// Its process.
     pid: u32,
-    /// The file that it was started from.
+    /// Path of the daemon's binary.
     pub program: PathBuf,
-    /// The words behind the program's name: `daemon` and its flags.
+    /// Command-line arguments: `daemon` and its flags.
     pub words: Vec<String>,
     exec_root: PathBuf,
     starter: Starter,
 }
 
 impl Running {
-    /// The daemon with this data root, if one runs. `exec_root` tells that folder from a daemon's words.
+    /// Finds the running daemon with this data root. `exec_root` extracts the exec root from the
+    /// daemon's arguments.
     ///
     /// # Errors
-    /// When it cannot be looked at, or somebody else looks after it.
+    /// The process cannot be inspected, or skep does not manage it.
     pub fn find(
         data_root: &Path,
         exec_root: impl Fn(&[String]) -> PathBuf,
@@ -106,7 +100,8 @@ impl Running {
         loop {
             let Some(pid) = lock::holder_of(data_root) else { return Ok(None) };
             let found = Self::look(pid, &exec_root);
-            // One that ends has its lock a little longer than its program, and than what shows who started it.
+            // An exiting daemon holds its lock slightly longer than its `/proc` entries stay
+            // readable.
             let ends = match &found {
                 Err(InstalledError::Look { source, .. }) => is_gone(source),
                 Err(InstalledError::Foreign { .. }) => {
@@ -125,13 +120,13 @@ impl Running {
         let look = |source| InstalledError::Look { pid, source };
         let program = program_of(pid).map_err(look)?;
         let line = fs::read(format!("/proc/{pid}/cmdline")).map_err(look)?;
-        // Its program is gone since.
+        // The process has exited in the meantime.
         if line.is_empty() {
             return Err(look(io::ErrorKind::NotFound.into()));
         }
         let words = line.split(|byte| *byte == 0).skip(1);
         let mut words: Vec<_> = words.map(|it| String::from_utf8_lossy(it).into_owned()).collect();
-        // Behind the last zero.
+        // Drop the empty string after the final NUL.
         words.pop();
         let exec_root = exec_root(&words);
         let starter = match systemd::unit_of(pid) {
@@ -142,18 +137,15 @@ impl Running {
         Ok(Self { pid, program: without_mark(program), words, exec_root, starter })
     }
 
-    /// Ends it and starts its program again, which another file may have taken the place of; waits until
-    /// that is ready.
-    ///
-    /// # Errors
-    /// Why it is not.
+    /// Stops the daemon, starts the binary at the same path (which may have been replaced) and
+    /// waits until it is ready.
     pub fn restart(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::restart(unit)?),
             Starter::Detached => {
                 end(self.pid, END_WAIT)?;
                 let started = self.start();
-                // One that never got ready must not be in the way of the next.
+                // Stop a daemon that never became ready, so that it does not block the next start.
                 if let Err(InstalledError::Start(StartError::NotReady { pid, .. })) = &started {
                     end(*pid, END_WAIT)?;
                 }
@@ -162,10 +154,7 @@ impl Running {
         }
     }
 
-    /// Starts it where it has ended or was never ready.
-    ///
-    /// # Errors
-    /// Why it is not ready.
+    /// Starts the daemon after it has exited or failed to become ready.
     pub fn start(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::restart(unit)?),
@@ -173,10 +162,7 @@ impl Running {
         }
     }
 
-    /// Ends it for good, and takes its unit away.
-    ///
-    /// # Errors
-    /// When it does not end.
+    /// Stops the daemon permanently and removes its systemd unit.
     pub fn remove(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::remove(unit)?),
@@ -184,7 +170,7 @@ impl Running {
         }
     }
 
-    /// The folder of its volatile state.
+    /// The directory for the daemon's volatile state.
     #[must_use]
     pub fn exec_root(&self) -> &Path {
         &self.exec_root
@@ -194,13 +180,13 @@ impl Running {
 /// Whether `program` is a file of the Debian package.
 #[must_use]
 pub fn is_packaged(program: &Path) -> bool {
-    // A machine without dpkg has no such package.
+    // If dpkg is missing, the package is not installed.
     Command::new("dpkg-query").args(["--listfiles", "skep"]).output().is_ok_and(|output| {
         String::from_utf8_lossy(&output.stdout).lines().any(|file| Path::new(file) == program)
     })
 }
 
-/// Whether a daemon needs this program: one that runs, or one that systemd may start.
+/// Whether a running daemon uses this binary, or a systemd unit may start it.
 #[must_use]
 pub fn is_needed(program: &Path) -> bool {
     let runs = |process: &Path| {
@@ -213,8 +199,8 @@ pub fn is_needed(program: &Path) -> bool {
     all.any(|process| runs(&process.path())) || systemd::starts(program)
 }
 
-/// Whether something runs that a daemon with this data root has begun: a container, or its proxy. Each is
-/// started with paths that are there; the folder counts, whatever it is called by.
+/// Whether a shim or proxy of this data root is still running. They are recognised by paths in
+/// their arguments. Directories are compared by device and inode, so aliases match too.
 #[must_use]
 pub fn has_left_something(data_root: &Path) -> bool {
     let folder = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
@@ -231,7 +217,8 @@ pub fn has_left_something(data_root: &Path) -> bool {
     all.any(|process| belongs(&process.path()))
 }
 
-/// Ends a process, by force where it takes longer than `limit`; one that is gone is fine.
+/// Stops a process with SIGTERM, then with SIGKILL after `limit`. Succeeds if it has already
+/// exited.
 fn end(pid: u32, limit: Duration) -> Result<(), InstalledError> {
     let failed = |source| InstalledError::End { pid, source };
     let gone = match process::pidfd(pid) {
@@ -254,22 +241,22 @@ fn end(pid: u32, limit: Duration) -> Result<(), InstalledError> {
     Err(failed(io::ErrorKind::TimedOut.into()))
 }
 
-/// The file that a process runs; an error once it ends.
+/// The binary of a process. Fails once the process is exiting.
 fn program_of(pid: u32) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/{pid}/exe"))
 }
 
-/// Whether there is no such process, or nothing but its name.
+/// Whether the error means that the process is gone or a zombie.
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(nix::libc::ESRCH)
 }
 
-/// Whether what a process says goes to this file.
+/// Whether the process's stderr is this file.
 fn logs_to(pid: u32, log: &Path) -> bool {
     fs::read_link(format!("/proc/{pid}/fd/2")).is_ok_and(|target| without_mark(target) == log)
 }
 
-/// The kernel marks the path of a file that is gone, as one that was replaced.
+/// Strips the ` (deleted)` suffix that the kernel adds for a removed or replaced file.
 fn without_mark(path: PathBuf) -> PathBuf {
     match path.to_str().and_then(|text| text.strip_suffix(" (deleted)")) {
         Some(text) => PathBuf::from(text),
@@ -288,11 +275,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_ends_just_now_is_none() {
+    fn exiting_daemon_is_not_found() {
         let root = std::env::temp_dir().join(format!("skep-ends-{}", std::process::id()));
         fs::create_dir_all(&root).unwrap();
         let path = root.join("lock");
-        // More than the kernel gives out.
+        // Above the kernel's maximum PID.
         fs::write(&path, "4200000\n").unwrap();
         let held = fs::File::open(&path).unwrap();
         let held = Flock::lock(held, FlockArg::LockExclusiveNonblock).unwrap();
@@ -307,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_ends_while_it_is_looked_at_is_none() {
+    fn daemon_that_exits_during_inspection_is_not_found() {
         let root = std::env::temp_dir().join(format!("skep-looked-{}", std::process::id()));
         fs::create_dir_all(&root).unwrap();
         let path = root.join("lock");
@@ -318,7 +305,7 @@ mod tests {
         let found = Running::find(&root, |_| PathBuf::new());
         assert!(matches!(found, Err(InstalledError::Foreign { .. })), "{found:?}");
         let both = RefCell::new(Some((daemon, held)));
-        // Called when its words are read, and before it is looked who started it.
+        // The callback runs after the arguments are read and before the starter is determined.
         let found = Running::find(&root, |_| {
             if let Some((mut daemon, held)) = both.take() {
                 daemon.kill().unwrap();
@@ -332,12 +319,12 @@ mod tests {
     }
 
     #[test]
-    fn one_that_does_not_want_to_end_is_killed() {
+    fn process_that_ignores_sigterm_is_killed() {
         let script = "trap '' TERM; echo; while :; do read -r line; done";
         let mut stubborn = Command::new("sh");
         stubborn.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut stubborn = stubborn.spawn().unwrap();
-        // Its word that it listens to nobody.
+        // Wait until the trap is installed.
         stubborn.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         end(stubborn.id(), Duration::from_millis(50)).unwrap();
         assert!(!stubborn.wait().unwrap().success());

@@ -1,10 +1,9 @@
-//! The logger of the daemon and of what it starts: one line for each record on standard error.
+//! Logger for the daemon and its child processes. Writes one line per record to stderr.
 //!
-//! Under systemd a line begins with `<N>`, its priority for the journal, which has the time itself
-//! (`sd-daemon(3)`); otherwise with an RFC 3339 time and the level. Where standard error is a file,
-//! which it is for a detached daemon, the file is kept below [`FILE_BYTES_MAX`] and one older one
-//! stands beside it as `NAME.1`: a card must not fill up with words. Records are written as they
-//! come, by any thread; a line that cannot be written is lost.
+//! Under systemd a line starts with the journal priority `<N>` (`sd-daemon(3)`), and the journal
+//! adds the time. Otherwise it starts with an RFC 3339 time and the level. If stderr is a file, as
+//! for a detached daemon, it is rotated to `NAME.1` at [`FILE_BYTES_MAX`] so that logs cannot fill
+//! an SD card. Each thread writes its records synchronously. A line that cannot be written is lost.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -19,10 +18,10 @@ use log::{Level, LevelFilter, Log, Metadata, Record};
 use super::clock;
 use crate::base::escape;
 
-/// Size at which the log's file becomes `NAME.1`.
+/// Size at which the log file is rotated to `NAME.1`.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Longest line; the rest of a longer record is cut off.
+/// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
 /// Variable that sets the level: `error`, `warn`, `info`, `debug` or `trace`.
@@ -41,7 +40,7 @@ pub fn init() {
     }
 }
 
-/// Prints a text as it is, for usage and version: to standard error or standard output.
+/// Prints unformatted text, such as usage or version, to stderr or stdout.
 pub fn plain(text: &str, error: bool) {
     let written = if error {
         io::stderr().lock().write_all(text.as_bytes())
@@ -55,13 +54,13 @@ pub fn plain(text: &str, error: bool) {
 
 struct Logger {
     journal: bool,
-    /// Whether standard error is a file, and the lock under which it is cut.
+    /// Whether stderr is a file. The lock also serialises rotation.
     file: Mutex<bool>,
 }
 
 impl Log for Logger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        // Libraries speak only when something is wrong.
+        // Log only warnings and errors from libraries.
         metadata.target().starts_with("skep") || metadata.level() <= Level::Warn
     }
 
@@ -71,7 +70,7 @@ impl Log for Logger {
         }
         let line = line(record, self.journal);
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        // There is nobody left to tell when standard error fails.
+        // A failure to write to stderr cannot be reported anywhere.
         if io::stderr().lock().write_all(line.as_bytes()).is_ok() && *file {
             let stderr = stderr_file();
             if stderr.metadata().is_ok_and(|meta| meta.len() > FILE_BYTES_MAX) {
@@ -124,15 +123,15 @@ fn stderr_file() -> ManuallyDrop<File> {
     ManuallyDrop::new(unsafe { File::from_raw_fd(io::stderr().as_raw_fd()) })
 }
 
-/// Whether standard error is the journal's: the variable names it by device and inode, and a child
-/// with a standard error of its own inherits the variable all the same.
+/// Whether stderr is the journal stream. Compares device and inode, because a child with its own
+/// stderr still inherits `JOURNAL_STREAM`.
 fn is_journal(named: &str) -> bool {
     let own = stderr_file().metadata();
     own.is_ok_and(|meta| named == format!("{}:{}", meta.dev(), meta.ino()))
 }
 
-/// Copies the log to `NAME.1` and empties it. Everybody who writes to it appends and goes on with
-/// the emptied file, the proxy and the shims too.
+/// Copies the log to `NAME.1` and truncates it. All writers, including the proxy and the shims, use
+/// append mode and so continue in the truncated file.
 fn turn_over(log: &File) -> io::Result<()> {
     let path = std::fs::read_link(format!("/proc/self/fd/{}", log.as_raw_fd()))?;
     let mut old = path.clone().into_os_string();
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_gets_a_priority_and_people_a_time() {
+    fn prefix_is_priority_for_the_journal_and_time_otherwise() {
         assert_eq!(record(Level::Warn, "a\nb", true), "<4>a b\n");
         let shown = record(Level::Info, "hello", false);
         assert!(shown.ends_with("Z INFO  hello\n"), "{shown}");
@@ -169,13 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_record_is_cut_between_characters() {
+    fn long_record_is_truncated_at_a_char_boundary() {
         let shown = record(Level::Error, &"é".repeat(LINE_BYTES_MAX), true);
         assert!(shown.len() <= LINE_BYTES_MAX + 4 && shown.ends_with("…\n"));
     }
 
     #[test]
-    fn a_full_file_is_turned_over_under_its_writers() {
+    fn rotation_keeps_open_writers_working() {
         let path = std::env::temp_dir().join(format!("skep-log-{}", std::process::id()));
         let mut writer = OpenOptions::new().create(true).append(true).open(&path).unwrap();
         writer.write_all(&vec![b'a'; usize::try_from(FILE_BYTES_MAX).unwrap()]).unwrap();

@@ -1,4 +1,4 @@
-//! What acts: everything that blocks, fails or differs between two runs.
+//! Side effects: all code that blocks, can fail on I/O or is nondeterministic.
 
 pub mod address;
 pub mod alarm;

@@ -1,8 +1,8 @@
-//! Tells the service manager how the daemon is, over the socket it names (`sd_notify(3)`).
+//! Reports the daemon's state to the service manager (`sd_notify(3)`).
 //!
-//! Without such a socket every call does nothing. A message that does not arrive is logged and
-//! never an error: the daemon works without its manager. Children must not inherit the variable
-//! (runc would make a socket of its own for the container): [`VARIABLES`] names what to take away.
+//! Without `NOTIFY_SOCKET` every call is a no-op. Send failures are only logged, since the daemon
+//! works without a service manager. Child processes must not inherit the variable, or runc would
+//! create a notify socket for the container. [`VARIABLES`] lists what to unset.
 
 use std::ffi::OsStr;
 use std::io;
@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-/// Variables by which a service manager speaks to one process and not to its children.
+/// Service manager environment variables that child processes must not inherit.
 pub const VARIABLES: [&str; 8] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_PID",
@@ -23,12 +23,12 @@ pub const VARIABLES: [&str; 8] = [
     "INVOCATION_ID",
 ];
 
-/// The daemon answers.
+/// Reports that the daemon is ready.
 pub fn ready() {
     tell("READY=1\n");
 }
 
-/// The daemon has begun to stop.
+/// Reports that the daemon is shutting down.
 pub fn stopping() {
     tell("STOPPING=1\n");
 }
@@ -38,8 +38,8 @@ pub fn status(text: &str) {
     tell(&format!("STATUS={}\n", text.replace('\n', " ")));
 }
 
-/// Tells, half as often as the service manager asks, that the thread which polls this still turns. Never
-/// ends; where nobody asks, it never wakes that thread either.
+/// Sends a watchdog keep-alive every half timeout, to show that the polling thread is responsive.
+/// Never returns. If the watchdog is disabled, it never wakes the thread.
 pub async fn alive<T>() -> T {
     let variable = |name| std::env::var(name).ok();
     let asked = watchdog(variable("WATCHDOG_USEC").as_deref(), variable("WATCHDOG_PID").as_deref());
@@ -50,7 +50,7 @@ pub async fn alive<T>() -> T {
     }
 }
 
-/// The longest silence that the service manager bears of this process (`sd_watchdog_enabled(3)`).
+/// The watchdog timeout for this process (`sd_watchdog_enabled(3)`).
 fn watchdog(micros: Option<&str>, pid: Option<&str>) -> Option<Duration> {
     if pid.is_some_and(|pid| pid != std::process::id().to_string()) {
         return None;
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watchdog_is_fed_by_whom_it_watches() {
+    fn watchdog_applies_only_to_the_watched_pid() {
         let own = std::process::id().to_string();
         let second = Some(Duration::from_secs(1));
         assert_eq!(watchdog(Some("1000000"), Some(&own)), second);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_of_socket_are_reached() {
+    fn sends_to_abstract_and_path_sockets() {
         let name = format!("skep-notify-{}", std::process::id());
         let abstract_one = SocketAddr::from_abstract_name(&name).unwrap();
         let heard = UnixDatagram::bind_addr(&abstract_one).unwrap();

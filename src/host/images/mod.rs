@@ -1,20 +1,20 @@
-//! Images of this node: pulled from a registry, loaded from an archive, or packed of the program
-//! itself; kept unpacked as overlayfs layers, each once.
+//! The node's image store. Images are pulled from a registry, loaded from an archive, or built from
+//! the skep binary itself. Each layer is stored once, unpacked for overlayfs.
 //!
 //! On disk, below the root given to [`ImageStore::open`] (mode 0700: layers hold setuid files and
 //! devices that only containers may reach):
 //!
-//! - `blobs/sha256/<hex>`: manifests, configurations and compressed layers as they came;
-//! - `layers/<diff id>/fs`: unpacked layers, with a small state file `layer` beside it;
-//! - `records/<image id>` and `names` (with its predecessor `names.prev`): state files;
-//! - `tmp/`: what is being made or removed; emptied at the start.
+//! - `blobs/sha256/<hex>`: manifests, configurations and compressed layers as received;
+//! - `layers/<diff id>/fs`: unpacked layers, each next to a small state file `layer`;
+//! - `records/<image id>` and `names` (with its previous version `names.prev`): state files;
+//! - `tmp/`: files being created or removed; emptied at startup.
 //!
-//! **Invariant:** what is outside `tmp` is whole and durable: it was synced before it was renamed
-//! there. **Invariant:** what is reachable from a record, or pinned by a pull or load that runs,
-//! is never removed; only `gc` removes.
+//! **Invariant:** everything outside `tmp` is complete and durable, because it is synced before it
+//! is renamed into place. **Invariant:** anything reachable from a record, or pinned by a running
+//! pull or load, is never removed. Only `gc` removes.
 //!
-//! Threads: every call blocks the caller's thread; a pull adds at most three of its own. One lock
-//! guards names, records, leases and pins and is never held over a download or an unpacking.
+//! Threads: every call blocks the calling thread, and a pull spawns at most three more. One lock
+//! guards names, records, leases and pins. It is never held while downloading or unpacking.
 
 mod agent;
 mod auth;

@@ -1,24 +1,25 @@
-//! How fast bytes must come: a registry that trickles them must hold neither a pull for ever nor what
-//! all pulls share. No clock in here: times are arguments.
+//! Minimum download throughput, so that a very slow registry cannot block a pull, or the slots that
+//! all pulls share, forever. The caller passes in the time.
 
 use std::time::{Duration, Instant};
 
-/// What is asked of a download.
+/// Throughput limits for a download.
 #[derive(Clone, Debug)]
 pub struct PaceLimits {
-    /// How often it is looked at.
+    /// Measurement interval.
     pub window: Duration,
-    /// Fewer bytes than this in a window end the try: it has stopped.
+    /// The attempt is aborted as stalled if a window has fewer bytes than this.
     pub window_bytes_min: u64,
-    /// Fewer bytes than this in a window, and it goes on, but counts no longer among those that
-    /// [`parallel_max`](super::RegistryConfig::parallel_max) bounds: it keeps nothing busy.
+    /// If a window has fewer bytes than this, the download continues but no longer counts towards
+    /// [`parallel_max`](super::RegistryConfig::parallel_max), since it causes little load.
     pub window_bytes_slow: u64,
-    /// The longest that a manifest, a configuration or a token may take.
+    /// Timeout for downloading a manifest, a configuration or a token.
     pub document: Duration,
 }
 
 impl Default for PaceLimits {
-    /// 1 KiB/s, which the slowest of mobile links have; slow is what three of could share 1 Mbit/s.
+    /// The minimum is 1 KiB/s, which even the slowest mobile links reach. The slow threshold is
+    /// about a third of 1 Mbit/s.
     fn default() -> Self {
         Self {
             window: Duration::from_secs(30),
@@ -29,18 +30,18 @@ impl Default for PaceLimits {
     }
 }
 
-/// What a look at a download tells.
+/// The result of a throughput check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
     /// Fast enough, or the window is not over yet.
     Fine,
-    /// It goes on, but slowly.
+    /// Slow, but still progressing.
     Slow,
-    /// It brought only so many bytes in the window.
+    /// Stalled: only this many bytes arrived in the window.
     Stopped(u64),
 }
 
-/// Watches one try of a download.
+/// Measures the throughput of one download attempt.
 #[derive(Debug)]
 pub(super) struct Pace {
     since: Instant,
@@ -48,19 +49,19 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Begins with what was there before.
+    /// Starts measuring with `bytes` already downloaded.
     pub(super) fn new(now: Instant, bytes: u64) -> Self {
         Self { since: now, bytes }
     }
 
-    /// Looks at it, when `bytes` are there.
+    /// Checks the throughput, given the total `bytes` downloaded so far.
     pub(super) fn look(&mut self, limits: &PaceLimits, now: Instant, bytes: u64) -> Seen {
         let took = now.saturating_duration_since(self.since);
         if took < limits.window {
             return Seen::Fine;
         }
         let came = bytes.saturating_sub(self.bytes);
-        // A window that was looked at late, since one read took long, is longer, and so must bring more.
+        // A slow read can delay the check, so scale the thresholds to the elapsed time.
         let is_under = |window_bytes: u64| {
             u128::from(came) * limits.window.as_millis()
                 < u128::from(window_bytes) * took.as_millis()
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_window_is_looked_at_by_itself() {
+    fn each_window_is_measured_separately() {
         let limits = PaceLimits {
             window: Duration::from_secs(10),
             window_bytes_min: 100,

@@ -1,12 +1,12 @@
-//! Which of an index's manifests runs on this machine: an ARM machine runs what is made for its
-//! own version and every older one, best match first.
+//! Platform matching, used to select a manifest from an image index. An ARM host runs images for
+//! its own version and all older ones, and prefers the closest.
 
 use std::fmt;
 
 use nix::sys::utsname::uname;
 use serde::{Deserialize, Serialize};
 
-/// A kind of machine in OCI's words.
+/// An OCI platform.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
     /// `linux`.
@@ -15,13 +15,12 @@ pub struct Platform {
     /// `amd64`, `arm64`, `arm`.
     #[serde(default)]
     pub architecture: String,
-    /// `v6`, `v7`, `v8` or nothing.
+    /// `v6`, `v7`, `v8` or empty.
     #[serde(default)]
     pub variant: String,
 }
 
 impl Platform {
-    /// A Linux machine.
     #[must_use]
     pub fn linux(architecture: &str, variant: &str) -> Self {
         Self {
@@ -31,7 +30,8 @@ impl Platform {
         }
     }
 
-    /// From `OS/ARCHITECTURE[/VARIANT]`, in OCI's words or the kernel's; `ARCHITECTURE` alone is Linux's.
+    /// Parses `OS/ARCHITECTURE[/VARIANT]`, with OCI or kernel architecture names. A bare
+    /// `ARCHITECTURE` implies Linux.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('/');
@@ -53,22 +53,22 @@ impl Platform {
         }
     }
 
-    /// This machine, as this program can use it.
+    /// The platform that this binary can run on this host.
     #[must_use]
     pub fn host() -> Self {
         let machine = uname().ok().map(|name| name.machine().to_string_lossy().into_owned());
         Self::of_kernel(machine.as_deref().unwrap_or(std::env::consts::ARCH))
     }
 
-    /// What this program can run where the kernel calls the machine `machine` (`uname -m`).
+    /// The platform that this binary can run if `uname -m` reports `machine`.
     #[must_use]
     pub fn of_kernel(machine: &str) -> Self {
         Self::for_program(std::env::consts::ARCH, machine)
     }
 
-    /// The same for a program that was built for `built`. A 32-bit system may have a 64-bit kernel,
-    /// as Raspberry Pi OS has; its containers are 32-bit ones all the same, since the program allows
-    /// them the system calls of its own architecture only.
+    /// Like `of_kernel`, for a binary built for `built`. A 32-bit system such as Raspberry Pi OS
+    /// may have a 64-bit kernel. Its containers must still be 32-bit, because skep only allows them
+    /// the system calls of its own architecture.
     fn for_program(built: &str, machine: &str) -> Self {
         match (built, machine) {
             ("arm", "aarch64" | "armv8l") => Self::linux("arm", "v7"),
@@ -76,13 +76,13 @@ impl Platform {
         }
     }
 
-    /// Whether the machine could run an image for `image`, and this program does not let it. Of an image for
-    /// another kind of machine nobody knows: an emulator may run it.
+    /// Whether this binary blocks an `image` that the host could run. False for foreign
+    /// architectures, because an emulator may run them.
     pub(super) fn shuts_out(&self, image: &Self) -> bool {
         self.architecture == "arm" && image.architecture == "arm64"
     }
 
-    /// The same machine in OCI's words, if it was named in the kernel's.
+    /// Converts a kernel architecture name to the OCI name.
     #[must_use]
     pub fn in_oci_words(self) -> Self {
         match Self::of_machine(&self.architecture) {
@@ -91,7 +91,7 @@ impl Platform {
         }
     }
 
-    /// From the kernel's word for a machine.
+    /// Converts the output of `uname -m`.
     fn of_machine(machine: &str) -> Self {
         match machine {
             "x86_64" => Self::linux("amd64", ""),
@@ -104,7 +104,7 @@ impl Platform {
         }
     }
 
-    /// How well an image for `image` runs here: 0 is best, none is not at all.
+    /// Ranks `image` for this platform: 0 is the best match, `None` is incompatible.
     #[must_use]
     pub fn rank(&self, image: &Self) -> Option<usize> {
         if self.os != image.os {
@@ -116,7 +116,7 @@ impl Platform {
         })
     }
 
-    /// What runs here, best first.
+    /// Compatible architectures and variants, best first.
     fn runs(&self) -> Vec<(&str, &str)> {
         let arm = [("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
         let own = self.normalised();
@@ -131,7 +131,7 @@ impl Platform {
         }
     }
 
-    /// The default variant of each architecture is left out, and ARM's is written out.
+    /// Drops the default variant, except on 32-bit ARM, where the variant is made explicit.
     fn normalised(&self) -> Self {
         let variant = match (self.architecture.as_str(), self.variant.as_str()) {
             ("arm64", "v8" | "8") | ("amd64", "v1") => "",
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn platforms_are_read() {
+    fn parses_platforms() {
         for (text, want) in [
             ("linux/amd64", Some("linux/amd64")),
             ("linux/arm/v7", Some("linux/arm/v7")),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_words_are_known() {
+    fn kernel_architecture_names_map_to_oci_names() {
         assert_eq!(Platform::of_machine("armv6l").to_string(), "linux/arm/v6");
         assert_eq!(Platform::of_machine("armv7l").to_string(), "linux/arm/v7");
         assert_eq!(Platform::of_machine("aarch64").to_string(), "linux/arm64/v8");

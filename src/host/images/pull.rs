@@ -1,8 +1,8 @@
 //! Pulls an image: manifest, configuration, then each missing layer downloaded, verified and
 //! unpacked, a few at a time.
 //!
-//! Threads: at most `parallel_max` of its own, joined before it returns. They never wait for who reads
-//! their events, since other pulls may wait for them.
+//! A pull spawns at most `parallel_max` threads and joins them before it returns. They never block
+//! on the event consumer, because other pulls may be waiting for them.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -29,18 +29,18 @@ use crate::model::image_ref::Reference;
 /// One line of Docker's progress stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PullEvent {
-    /// The layer, or the tag in the first line; none in the last ones.
+    /// The layer ID, or the tag in the first line. `None` in the final lines.
     pub id: Option<String>,
     /// `Pulling fs layer`, `Downloading`, …
     pub status: String,
-    /// Bytes done and bytes in all.
+    /// Completed and total bytes.
     pub progress: Option<(u64, u64)>,
 }
 
-/// Events on their way from the threads of a pull to its caller; of progress there are no more then.
+/// Progress events are dropped while this many events are queued for the caller.
 const EVENTS_MAX: usize = 64;
 
-/// Between two events of one layer's progress.
+/// Minimum interval between progress events for one layer.
 const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 
 impl PullEvent {
@@ -49,7 +49,7 @@ impl PullEvent {
     }
 }
 
-/// What a pull's threads share.
+/// State shared by the threads of a pull.
 #[derive(Clone)]
 pub(super) struct Pull<'a> {
     pub(super) inner: &'a Arc<Inner>,
@@ -59,18 +59,18 @@ pub(super) struct Pull<'a> {
     unwanted: &'a AtomicBool,
 }
 
-/// One layer to be made.
+/// A layer to download and unpack.
 struct LayerTask {
     blob: Descriptor,
     diff_id: Digest,
 }
 
 impl ImageStore {
-    /// Makes the image that the reference names on its registry be here, under that name.
+    /// Pulls `reference` from its registry and stores the image under that name.
     ///
     /// # Errors
-    /// The registry does not have it, or what it gives is not what it says; nothing is left of
-    /// it then, save for whole layers after a broken connection, which another try goes on from.
+    /// The registry does not have the image, or verification fails. Partial data is removed, except
+    /// that complete layers survive a connection failure so that a retry can resume.
     pub fn pull(
         &self,
         reference: &Reference,
@@ -80,11 +80,10 @@ impl ImageStore {
         self.pull_for(None, reference, credentials, &AtomicBool::new(false), progress)
     }
 
-    /// The same for another platform than this machine's, as `pull --platform`; given up soon after
-    /// `unwanted` is set.
+    /// Pulls for a specific platform, like `pull --platform`. Aborts soon after `unwanted` is set.
     ///
     /// # Errors
-    /// As [`pull`](Self::pull), or there is none for that platform.
+    /// As for [`pull`](Self::pull), or the image does not exist for that platform.
     pub fn pull_for(
         &self,
         platform: Option<&Platform>,
@@ -105,7 +104,7 @@ impl ImageStore {
         result
     }
 
-    /// The program's own image comes from no registry.
+    /// Handles a pull of the built-in image, which needs no registry.
     fn pull_hello(
         &self,
         platform: Option<&Platform>,
@@ -153,7 +152,7 @@ impl Inner {
         };
         let configuration = check_configuration(&config_bytes, &manifest, &what)?;
         if manifest_digest == top.digest {
-            // No index has said what it is for.
+            // There was no index, so the platform has not been checked yet.
             fits(platform, &configuration.platform, reference)?;
         }
         pins.add(configuration.diff_ids.iter().copied());
@@ -174,7 +173,7 @@ impl Inner {
         Ok(record)
     }
 
-    /// The manifest for this machine, through an index if there is one.
+    /// Returns the manifest for the platform, resolving an index if necessary.
     pub(super) fn choose_manifest(
         &self,
         session: &Session<'_>,
@@ -197,7 +196,7 @@ impl Inner {
         }
     }
 
-    /// The record of an image whose layers are all here.
+    /// Builds the record of an image whose layers are all stored.
     pub(super) fn image_of(
         &self,
         id: Digest,
@@ -224,7 +223,7 @@ impl Inner {
         })
     }
 
-    /// Makes every layer be here; the first error ends them all.
+    /// Fetches all missing layers. The first error aborts the rest.
     fn fetch_layers(
         self: &Arc<Self>,
         session: &Session<'_>,
@@ -247,7 +246,7 @@ impl Inner {
                 tasks.push(LayerTask { blob: blob.clone(), diff_id: *diff_id });
             }
         }
-        // Besides progress each layer has a few events.
+        // Unbounded is safe: progress events are capped, and each layer sends only a few others.
         let (events, receiver) = async_channel::unbounded();
         let failed = AtomicBool::new(false);
         let pull = Pull { inner: self, session, events, failed: &failed, unwanted };
@@ -288,7 +287,7 @@ impl Inner {
 }
 
 impl Session<'_> {
-    /// A manifest that an index names, checked.
+    /// Fetches and verifies a manifest listed in an index.
     fn child_manifest(&self, chosen: &Descriptor) -> Result<Vec<u8>> {
         let fetched = self.manifest_of(&chosen.digest.to_string(), Some(chosen.digest))?;
         let what = format!("manifest {}", chosen.digest);
@@ -307,7 +306,7 @@ impl Pull<'_> {
             self.tell(PullEvent::new(Some(id), "Already exists"));
             return Ok(());
         }
-        // Whoever has a slot waits for no claim, so one that is held for long keeps no slot from others.
+        // Take the claims before the slot, so that a thread waiting for a claim never holds a slot.
         let _blob_claimed = inner.claim(Claim::Blob(task.blob.digest));
         let mut slot = Some(inner.fetch_slot());
         if self.is_over() {
@@ -334,7 +333,7 @@ impl Pull<'_> {
         ImageError::Download { what: blob.digest, why: why.to_owned() }
     }
 
-    /// Whether nothing comes of this pull.
+    /// Whether the pull has failed or was cancelled.
     pub(super) fn is_over(&self) -> bool {
         self.failed.load(Ordering::Relaxed) || self.unwanted.load(Ordering::Relaxed)
     }
@@ -350,13 +349,13 @@ impl Pull<'_> {
     }
 }
 
-/// Tells how far something is, not too often.
+/// Rate-limited progress reporter.
 pub(super) struct Progress {
     id: String,
     status: &'static str,
     total: u64,
     last: Option<Instant>,
-    /// Bytes at the last try.
+    /// Bytes downloaded as of the previous attempt.
     pub(super) mark: u64,
 }
 
@@ -376,7 +375,7 @@ impl Progress {
     }
 }
 
-/// Tells how much of a blob is unpacked.
+/// A blob reader that reports extraction progress.
 struct Watched<'a> {
     inner: File,
     pull: &'a Pull<'a>,
@@ -393,7 +392,7 @@ impl Read for Watched<'_> {
     }
 }
 
-/// Refuses an image that is not for the platform that was asked for.
+/// Rejects an image that does not match the requested platform.
 fn fits(asked: Option<&Platform>, is: &Platform, reference: &Reference) -> Result<()> {
     match asked {
         Some(asked) if asked.rank(is).is_none() => Err(ImageError::OtherPlatform {
@@ -405,7 +404,7 @@ fn fits(asked: Option<&Platform>, is: &Platform, reference: &Reference) -> Resul
     }
 }
 
-/// Reads a configuration and checks that it fits the manifest.
+/// Parses a configuration and checks that its layer count matches the manifest.
 pub(super) fn check_configuration(
     bytes: &[u8],
     manifest: &Manifest,

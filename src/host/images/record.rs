@@ -1,7 +1,7 @@
-//! What the store knows about an image, and the state files that keep it.
+//! Image metadata and the state files that persist it.
 //!
-//! The files are written and checked by `host::disk::ledger`. Shapes with `Stored` in the name
-//! are frozen: a change is a new version.
+//! `host::disk::ledger` writes and verifies the files. The encoding of the `Stored*` types is
+//! frozen: any change needs a new version.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,44 +16,43 @@ use crate::host::disk::ledger;
 use crate::model::digest::Digest;
 use crate::model::wire::Kind;
 
-/// An image of this node.
+/// A locally stored image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageRecord {
     /// Digest of the configuration.
     pub id: Digest,
-    /// `nginx:alpine`, in order; none for a dangling image.
+    /// Sorted tags such as `nginx:alpine`. Empty for a dangling image.
     pub repo_tags: Vec<String>,
-    /// `nginx@sha256:…`, in order.
+    /// Sorted references such as `nginx@sha256:…`.
     pub repo_digests: Vec<String>,
-    /// When it was made, RFC 3339 as its maker wrote it; may be empty.
+    /// Creation time in RFC 3339, as written by the image builder. May be empty.
     pub created: String,
-    /// Bytes of the files of all layers.
+    /// Total file size of all layers, in bytes.
     pub size: u64,
-    /// What it runs on.
     pub platform: Platform,
-    /// What it says about its containers.
+    /// Container defaults.
     pub config: ImageConfig,
-    /// Its layers, lowest first.
+    /// Lowest layer first.
     pub layers: Vec<LayerRecord>,
 }
 
 /// One layer of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerRecord {
-    /// Digest of the plain tar stream: the layer's name in the store.
+    /// Digest of the uncompressed tar stream. Identifies the layer in the store.
     pub diff_id: Digest,
-    /// The blob it came from, if the store keeps it.
+    /// The source blob, if it is stored.
     pub blob: Option<Digest>,
-    /// Bytes of its files.
+    /// Total file size.
     pub bytes: u64,
 }
 
-/// What an image says about its containers.
+/// The container defaults of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageConfig {
     /// `user[:group]`, by name or number.
     pub user: String,
-    /// `80/tcp`, in order.
+    /// Sorted ports such as `80/tcp`.
     pub exposed_ports: Vec<String>,
     /// `KEY=value`, in the image's order.
     pub env: Vec<String>,
@@ -61,15 +60,12 @@ pub struct ImageConfig {
     pub entrypoint: Vec<String>,
     /// The arguments, or the whole command.
     pub cmd: Vec<String>,
-    /// Paths that are volumes, in order.
+    /// Sorted volume paths.
     pub volumes: Vec<String>,
-    /// Working directory.
     pub working_dir: String,
-    /// Labels.
     pub labels: BTreeMap<String, String>,
-    /// Signal that asks to stop; empty means SIGTERM.
+    /// Empty means SIGTERM.
     pub stop_signal: String,
-    /// Health check.
     pub healthcheck: Option<Healthcheck>,
 }
 
@@ -78,15 +74,13 @@ pub struct ImageConfig {
 pub struct Healthcheck {
     /// `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", command]`.
     pub test: Vec<String>,
-    /// Between two checks.
     pub interval_nanos: u64,
-    /// For one check.
     pub timeout_nanos: u64,
-    /// In which failures do not count.
+    /// Initial period in which failures do not count.
     pub start_period_nanos: u64,
-    /// Between two checks in the start period.
+    /// Check interval during the start period.
     pub start_interval_nanos: u64,
-    /// Failures in a row that make it unhealthy.
+    /// Consecutive failures after which the container is unhealthy.
     pub retries: u32,
 }
 
@@ -100,11 +94,11 @@ pub(super) struct StoredImage {
     pub(super) layers: Vec<LayerRecord>,
     /// The manifest blob, if there is one.
     pub(super) manifest: Option<Digest>,
-    /// Whether the configuration is kept as a blob.
+    /// Whether the configuration is stored as a blob.
     pub(super) has_config_blob: bool,
 }
 
-/// `names`: which image each canonical reference means.
+/// `names`: maps canonical references to image IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredNames {
     pub(super) names: BTreeMap<String, Digest>,
@@ -117,7 +111,7 @@ pub(super) struct StoredLayer {
     pub(super) bytes: u64,
 }
 
-/// What a state file holds, and the number of its shape.
+/// The content of a state file, with its kind and format version.
 pub(super) trait Stored: Serialize + DeserializeOwned {
     const KIND: Kind;
     const VERSION: u16 = 1;
@@ -140,22 +134,22 @@ pub(super) fn write<T: Stored>(path: &Path, value: &T) -> Result<()> {
     Ok(ledger::write(path, T::KIND, T::VERSION, value)?)
 }
 
-/// Writes a state file that the caller syncs.
+/// Writes a state file without syncing it. The caller must sync.
 pub(super) fn write_lazily<T: Stored>(path: &Path, value: &T) -> Result<()> {
     Ok(ledger::write_lazily(path, T::KIND, T::VERSION, value)?)
 }
 
-/// Replaces a state file durably; the one before stays as a copy.
+/// Replaces a state file durably and keeps the previous version as a backup.
 pub(super) fn write_keeping_previous<T: Stored>(path: &Path, value: &T) -> Result<()> {
     Ok(ledger::write_keeping_previous(path, T::KIND, T::VERSION, value)?)
 }
 
-/// Reads a state file; none when it is missing.
+/// Reads a state file. Returns `None` if it is missing.
 pub(super) fn read<T: Stored>(path: &Path) -> Result<Option<T>> {
     Ok(ledger::read(path, T::KIND, T::VERSION)?)
 }
 
-/// Reads a state file or the copy before it; tells what was wrong with the file.
+/// Reads a state file, falling back to its backup. The string says why the fallback was needed.
 pub(super) fn read_with_previous<T: Stored>(path: &Path) -> Result<Option<(T, Option<String>)>> {
     let found = ledger::read_with_previous(path, T::KIND, T::VERSION)?;
     Ok(found.map(|found| (found.value, found.from_previous)))
@@ -181,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes_are_frozen() {
+    fn encodings_are_frozen() {
         let image = StoredImage {
             id: Digest([1; 32]),
             created: "2024-01-02T03:04:05Z".to_owned(),

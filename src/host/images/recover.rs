@@ -1,6 +1,5 @@
-//! Reads the store's state files at the start, and makes those that cannot be read again where a good
-//! copy exists: records from the image's own blobs, names from their predecessor. What cannot be made
-//! again is put aside under another name and told in the log.
+//! Loads the store's state files at startup and recovers corrupt ones: records from the image's
+//! blobs, names from the backup. An unrecoverable file is renamed and logged.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,7 +39,7 @@ impl Inner {
         Ok(images)
     }
 
-    /// Makes a damaged record again from the blobs it was made of, or puts it aside.
+    /// Rebuilds a corrupt record from its blobs, or renames it to `*.damaged`.
     fn rebuild(&self, id: Digest, path: &Path, why: &str) -> Option<StoredImage> {
         match self.record_of_blobs(id) {
             Ok(image) => {
@@ -87,13 +86,13 @@ impl Inner {
         })
     }
 
-    /// Looks through the small blobs for the manifest of a configuration.
+    /// Searches the small blobs for the manifest that references configuration `id`.
     fn manifest_of(&self, id: Digest) -> Result<Option<(Digest, manifest::Manifest)>> {
         for (digest, path, bytes) in self.list_blobs()? {
             if bytes > self.limits().document_bytes_max {
                 continue;
             }
-            // One that cannot be read may be any image's.
+            // Skip unreadable blobs: they may belong to any image.
             let Ok(data) = fs::read(&path) else { continue };
             if data.first() != Some(&b'{') || digest_of(&data) != digest {
                 continue;
@@ -130,7 +129,8 @@ impl Inner {
         };
         names.retain(|name, id| {
             let Some(image) = images.get(id) else { return false };
-            // Pulled by an earlier program. Without its name the next task that wants it has it pulled for this one.
+            // A previous binary pulled this image. Dropping the name makes the next task pull it
+            // for the right platform.
             let shut_out = self.platform.shuts_out(&image.platform);
             if shut_out {
                 warn!("{name} is here for {} only, which this program cannot run", image.platform);
@@ -148,7 +148,7 @@ fn put_aside(path: &Path) {
     }
 }
 
-/// Removes what a power cut left of a file that was being written.
+/// Removes a temporary file left by a power failure.
 fn drop_leftover(path: &Path) {
     if path.extension().is_some_and(|extension| extension == "tmp")
         && let Err(e) = fs::remove_file(path)
@@ -164,7 +164,7 @@ mod tests {
     use crate::model::image_ref::Reference;
 
     #[test]
-    fn a_name_means_no_image_that_only_an_earlier_program_could_run() {
+    fn drops_names_of_images_this_binary_cannot_run() {
         let root = std::env::temp_dir().join(format!("skep-names-{}", std::process::id()));
         let open = |architecture: &str| {
             let platform = Platform::linux(architecture, "");

@@ -1,7 +1,8 @@
-//! A conversation with one repository of a registry: manifests and blobs over HTTPS, or HTTP for
-//! loopback and hosts that are named insecure.
+//! Registry client for one repository. Fetches manifests and blobs over HTTPS, or over HTTP for
+//! loopback and hosts configured as insecure.
 //!
-//! An agent lives as long as its session, so that an idle node holds no connection and no roots.
+//! The HTTP agent is dropped with its session, so an idle node holds no connections or root
+//! certificates.
 
 use std::io::{ErrorKind, Read};
 use std::path::PathBuf;
@@ -25,28 +26,29 @@ use super::pace::PaceLimits;
 use crate::model::digest::Digest;
 use crate::model::image_ref::{DEFAULT_DOMAIN, Reference};
 
-/// How registries are talked to.
+/// Registry client settings.
 #[derive(Clone, Debug)]
 pub struct RegistryConfig {
-    /// Hosts (`pi-1`, `pi-1:5000`) that may speak HTTP or have a certificate nobody signed.
+    /// Hosts (`pi-1`, `pi-1:5000`) that may use HTTP or an untrusted certificate.
     pub insecure: Vec<String>,
-    /// Further certificate authorities, PEM.
+    /// Additional CA certificates, PEM.
     pub ca_files: Vec<PathBuf>,
-    /// Where the system keeps its authorities; the bundled ones are used when none exists.
+    /// System CA bundles. The built-in roots are used if none exists.
     pub system_ca_files: Vec<PathBuf>,
-    /// Layers fetched and unpacked at once, over all pulls; slow downloads do not count.
+    /// Maximum layers fetched and unpacked concurrently across all pulls. Slow downloads do not
+    /// count.
     pub parallel_max: usize,
-    /// Tries of one request or download that bring nothing new.
+    /// Maximum attempts without progress for one request or download.
     pub attempts_max: u32,
-    /// Wait before the second try; doubles for each further one.
+    /// Delay before the first retry. Doubles with each further retry.
     pub backoff: Duration,
-    /// For name lookup, connect and TLS.
+    /// Covers DNS lookup, connect and TLS handshake.
     pub connect_timeout: Duration,
-    /// For the next bytes of an answer.
+    /// Idle timeout while reading a response.
     pub read_timeout: Duration,
-    /// How fast they must come.
+    /// Throughput limits.
     pub pace: PaceLimits,
-    /// What hostile input cannot exceed.
+    /// Limits on untrusted input.
     pub limits: Limits,
 }
 
@@ -68,21 +70,21 @@ impl Default for RegistryConfig {
     }
 }
 
-/// The longest wait between two tries, whatever the registry asks for.
+/// Maximum retry delay, regardless of `Retry-After`.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes of a token service's answer.
+/// Maximum size of a token response.
 const TOKEN_BYTES_MAX: u64 = 1 << 20;
 
-/// Bytes of a document read at once.
+/// Read buffer size for documents.
 const DOCUMENT_CHUNK: usize = 8 * 1024;
 
-/// Bytes of an error's text that are read and shown.
+/// Maximum size of an error response body that is read and shown.
 const DETAIL_BYTES_MAX: u64 = 4096;
 
 const DOCKER_HUB: &str = "registry-1.docker.io";
 
-/// One repository of one registry.
+/// A client session for one repository.
 pub(super) struct Session<'a> {
     agent: Agent,
     config: &'a RegistryConfig,
@@ -95,7 +97,7 @@ pub(super) struct Session<'a> {
     authorization: Mutex<Option<String>>,
 }
 
-/// A manifest as it came.
+/// A raw manifest as received.
 pub(super) struct Fetched {
     pub(super) bytes: Vec<u8>,
     pub(super) digest: Digest,
@@ -103,7 +105,7 @@ pub(super) struct Fetched {
 }
 
 impl<'a> Session<'a> {
-    /// Finds out how the registry is spoken to.
+    /// Opens a session, probing the registry for the scheme and root certificates if necessary.
     pub(super) fn open(
         config: &'a RegistryConfig,
         reference: &Reference,
@@ -143,13 +145,13 @@ impl<'a> Session<'a> {
         Ok(session)
     }
 
-    /// Asks for nothing but whether the credentials are taken.
+    /// Only checks that the registry accepts the credentials.
     pub(super) fn log_in_only(&self) -> Result<()> {
         let url = format!("{}/v2/", self.base);
         self.get("log in to", &url, "*/*", None).map(drop)
     }
 
-    /// The manifest or index that the reference names, its digest checked.
+    /// Fetches the manifest or index for `reference` and verifies its digest.
     pub(super) fn manifest(&self, reference: &Reference) -> Result<Fetched> {
         let name = match (reference.digest(), reference.tag()) {
             (Some(digest), _) => digest.to_string(),
@@ -163,7 +165,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// The manifest with this tag or digest; `want` is the digest that it must have.
+    /// Fetches a manifest by tag or digest. `want` is the expected digest.
     pub(super) fn manifest_of(&self, name: &str, want: Option<Digest>) -> Result<Fetched> {
         let url = format!("{}/v2/{}/manifests/{name}", self.base, self.path);
         let response = self.get("get manifest", &url, manifest::ACCEPT, None)?;
@@ -183,7 +185,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// A small blob or a manifest that a document names, checked.
+    /// Fetches and verifies a small blob.
     pub(super) fn document(&self, descriptor: &manifest::Descriptor) -> Result<Vec<u8>> {
         let max = self.config.limits.document_bytes_max;
         let what = format!("blob {}", descriptor.digest);
@@ -198,14 +200,14 @@ impl<'a> Session<'a> {
         Ok(bytes)
     }
 
-    /// Starts the download of a blob, from byte `start` on if the registry can. Who asks for the rest
-    /// of one counts by itself how often a connection fails.
+    /// Starts a blob download, at offset `start` if the registry supports ranges. Connection
+    /// failures are not retried for a range request: the caller counts those attempts.
     pub(super) fn blob(&self, digest: &Digest, start: u64) -> Result<Response<Body>> {
         let range = (start > 0).then(|| format!("bytes={start}-"));
         self.get("download", &self.blob_url(digest), "*/*", range.as_deref())
     }
 
-    /// The wait before another try.
+    /// Sleeps before a retry.
     pub(super) fn pause(&self, attempt: u32, asked: Option<Duration>) {
         let backoff = self.config.backoff.saturating_mul(1 << attempt.min(16));
         thread::sleep(asked.unwrap_or(backoff).min(BACKOFF_MAX));
@@ -215,7 +217,7 @@ impl<'a> Session<'a> {
         format!("{}/v2/{}/blobs/{digest}", self.base, self.path)
     }
 
-    /// One request with what it needs of log-ins and further tries; gives a good answer.
+    /// Sends a GET with authentication and retries. Returns only successful responses.
     fn get(
         &self,
         doing: &'static str,
@@ -249,10 +251,11 @@ impl<'a> Session<'a> {
             match response.status() {
                 StatusCode::OK | StatusCode::PARTIAL_CONTENT => return Ok(response),
                 StatusCode::UNAUTHORIZED => {
-                    // Another host that a redirect has led to is told nothing.
+                    // Never send credentials to another host after a redirect.
                     let place = place_on_host(&url, &response).ok_or_else(|| self.denied())?;
                     if place != url && authorization.is_some() && !has_moved {
-                        // The login stays behind at a redirect: it is brought to where that led.
+                        // The redirect dropped the `Authorization` header, so resend it to the new
+                        // URL.
                         (url, has_moved) = (place, true);
                     } else if !has_logged_in {
                         self.log_in(&response, authorization)?;
@@ -271,7 +274,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Answers a challenge; what is used from now on is kept in the session.
+    /// Responds to an authentication challenge and caches the header in the session.
     fn log_in(&self, response: &Response<Body>, seen: Option<String>) -> Result<()> {
         let headers = response.headers().get_all("www-authenticate");
         let challenge = headers.iter().find_map(|value| read_challenge(value.to_str().ok()?));
@@ -299,7 +302,7 @@ impl<'a> Session<'a> {
             token: Option<String>,
             access_token: Option<String>,
         }
-        // Credentials do not travel in the clear unless the user called the registry insecure.
+        // Never send credentials in plaintext unless the registry is configured as insecure.
         if !(realm.starts_with("https://") || (self.is_insecure && realm.starts_with("http://"))) {
             let why = format!("the registry's token service {realm:?} is not an https address");
             return Err(ImageError::manifest(format!("challenge of {}", self.host), why));
@@ -342,7 +345,7 @@ impl<'a> Session<'a> {
         token.ok_or_else(|| ImageError::manifest(what(), "it has no token"))
     }
 
-    /// A document's bytes: at most `max`, and within the time that one may take.
+    /// Reads a body of at most `max` bytes within the document timeout.
     fn read_body(
         &self,
         response: Response<Body>,
@@ -372,7 +375,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Why a download that brought so little in a window was given up.
+    /// The error message for a stalled download.
     pub(super) fn too_slow(&self, came: u64) -> String {
         let PaceLimits { window, window_bytes_min: least, .. } = &self.config.pace;
         format!(
@@ -382,7 +385,7 @@ impl<'a> Session<'a> {
         )
     }
 
-    /// The status with the registry's own words, as far as they are printable.
+    /// Builds an error from the status and the registry's message, escaped for printing.
     fn bad_status(
         &self,
         doing: &'static str,
@@ -420,16 +423,17 @@ pub(super) fn transport(doing: &'static str, url: &str, source: ureq::Error) -> 
     ImageError::Transport { doing, url: url.to_owned(), source: Box::new(source) }
 }
 
-/// Where an answer came from, if no redirect has led to another host or port. (ureq can take the
-/// login along to the same host, but looks at no port: storage beside a registry refuses a login.)
+/// The final URL of a response, unless it was redirected to another host or port. (ureq can forward
+/// credentials to the same host but ignores the port, and blob storage next to a registry rejects
+/// them.)
 fn place_on_host(asked: &str, response: &Response<Body>) -> Option<String> {
     let (asked, place) = (asked.parse::<Uri>().ok()?, response.get_uri());
     let is_same = asked.scheme() == place.scheme() && asked.authority() == place.authority();
     is_same.then(|| place.to_string())
 }
 
-/// Errors that another try may not meet. Where nobody listens or no way leads, and where the
-/// certificate is not trusted, the user waits for nothing.
+/// Whether the error is transient. A refused connection, an unreachable host and an untrusted
+/// certificate are not, so that they fail fast.
 fn is_passing(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::Io(error) => !matches!(

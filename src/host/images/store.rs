@@ -1,6 +1,6 @@
-//! The store: which images there are, what they are called, and who needs them.
+//! The image store's index: images, names, leases and pins.
 //!
-//! Not here: how images come (`pull`, `load`, `hello`) and go (`gc`).
+//! Images are added by `pull`, `load` and `hello`, and removed by `gc`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -47,29 +47,29 @@ pub(super) struct Inner {
     temp_counter: AtomicU64,
 }
 
-/// Names, records and what keeps them.
+/// Names, records and reference counts.
 #[derive(Default)]
 pub(super) struct State {
     pub(super) names: BTreeMap<String, Digest>,
     pub(super) images: BTreeMap<Digest, Arc<StoredImage>>,
     pub(super) leases: BTreeMap<Digest, u32>,
-    /// Blobs and layers that a pull or load in flight counts on.
+    /// Blobs and layers that a running pull or load depends on.
     pub(super) pins: BTreeMap<Digest, u32>,
-    /// Blobs and layers that are being made right now, each by one thread.
+    /// Blobs and layers currently being created, each by one thread.
     busy: BTreeSet<Claim>,
-    /// Layers that are being fetched, over all pulls.
+    /// Number of layers being fetched across all pulls.
     fetching: usize,
 }
 
-/// What only one thread makes at a time.
+/// Key of an exclusive lock on creating a blob or layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Claim {
     Blob(Digest),
     Layer(Digest),
 }
 
-/// Keeps an image while it lives. Whoever creates a container takes one before its folder exists
-/// and drops it after.
+/// Prevents removal of an image while held. Container creation takes a lease before it creates the
+/// container's directory and drops it afterwards.
 pub struct Lease {
     inner: Arc<Inner>,
     id: Digest,
@@ -82,11 +82,11 @@ impl std::fmt::Debug for Lease {
 }
 
 impl ImageStore {
-    /// Opens the store below `root` (made if missing) for images of `platform`.
+    /// Opens the store under `root` for images of `platform`, creating it if missing.
     ///
     /// # Errors
-    /// The directories cannot be made or read. Damaged files are recovered or put aside with a
-    /// message in the log that names them.
+    /// The directories cannot be created or read. Corrupt files are recovered or renamed, and
+    /// logged.
     pub fn open(root: &Path, platform: Platform, registry: RegistryConfig) -> Result<Self> {
         for name in ["blobs/sha256", "layers", "records"] {
             make_directory(&root.join(name))?;
@@ -116,19 +116,16 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// The image that `name` means: a reference, an id, or a prefix of an id that is unique.
-    /// The image that the program packs of itself is made if need be.
+    /// Resolves a reference, an ID or a unique ID prefix. Builds the built-in image on demand.
     ///
     /// # Errors
-    /// There is none, or the prefix is ambiguous.
+    /// No image matches, or the prefix is ambiguous.
     pub fn resolve(&self, name: &str) -> Result<ImageRecord> {
         self.look_up(name, State::find)
     }
 
-    /// The same without prefixes: what a task names means one image for ever, and on every node.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Like `resolve`, but rejects ID prefixes: a task's image must be the same at all times and on
+    /// all nodes.
     pub fn resolve_for_task(&self, name: &str) -> Result<ImageRecord> {
         self.look_up(name, |state, name| state.find_whole(name).ok_or_else(|| not_found(name)))
     }
@@ -154,10 +151,10 @@ impl ImageStore {
         state.images.keys().filter_map(|id| state.record(id)).collect()
     }
 
-    /// Keeps the image from being removed while the lease lives.
+    /// Prevents removal of the image until the lease is dropped.
     ///
     /// # Errors
-    /// There is no such image (any more): resolve it again.
+    /// The image no longer exists. The caller should resolve it again.
     pub fn lease(&self, id: Digest) -> Result<Lease> {
         let mut state = self.inner.lock();
         if !state.images.contains_key(&id) {
@@ -167,11 +164,11 @@ impl ImageStore {
         Ok(Lease { inner: self.inner.clone(), id })
     }
 
-    /// The image's unpacked layers as overlayfs wants them: top first, and each once. A missing one
-    /// is unpacked again if its blob is here.
+    /// Returns the layer directories for overlayfs: top first, without duplicates. A missing layer
+    /// is unpacked again if its blob is stored.
     ///
     /// # Errors
-    /// A layer is gone and cannot be made again.
+    /// A layer is missing and cannot be restored.
     pub fn layers(&self, image: &ImageRecord) -> Result<Vec<PathBuf>> {
         let each = |layer: &LayerRecord| {
             let path = self.inner.layer_fs(&layer.diff_id);
@@ -183,8 +180,8 @@ impl ImageStore {
         top_first(&image.layers).into_iter().map(each).collect()
     }
 
-    /// The bytes of the image's configuration, as `image inspect` and `history` want them; none
-    /// for the image that the program packs of itself.
+    /// Returns the raw configuration for `image inspect` and `history`, or `None` for the built-in
+    /// image.
     ///
     /// # Errors
     /// The blob cannot be read or is damaged.
@@ -195,7 +192,7 @@ impl ImageStore {
         self.inner.read_blob(&id).map(Some)
     }
 
-    /// Gives the image a further name.
+    /// Adds a tag to an image.
     ///
     /// # Errors
     /// There is no such image, or the reference has a digest.
@@ -219,7 +216,7 @@ impl Drop for Lease {
 }
 
 impl Lease {
-    /// The image that is kept.
+    /// The ID of the leased image.
     #[must_use]
     pub fn id(&self) -> Digest {
         self.id
@@ -227,7 +224,7 @@ impl Lease {
 }
 
 impl State {
-    /// The image that `name` means as a reference or as an id.
+    /// Resolves a reference or a full ID.
     fn find_whole(&self, name: &str) -> Option<Digest> {
         let named = Reference::parse(name).ok().and_then(|reference| {
             let key = match reference.digest() {
@@ -240,7 +237,7 @@ impl State {
         named.or_else(|| id().filter(|id| self.images.contains_key(id)))
     }
 
-    /// The image that `name` means, which may also be the beginning of an id.
+    /// Resolves a reference, an ID or an ID prefix.
     pub(super) fn find(&self, name: &str) -> Result<Digest> {
         if let Some(id) = self.find_whole(name) {
             return Ok(id);
@@ -287,7 +284,7 @@ impl State {
         Some(record)
     }
 
-    /// What an image is called.
+    /// All references that point to the image.
     pub(super) fn references(&self, id: &Digest) -> Vec<Reference> {
         let own = self.names.iter().filter(|(_, named)| *named == id);
         own.filter_map(|(name, _)| Reference::parse(name).ok()).collect()
@@ -307,7 +304,7 @@ impl Inner {
         self.root.join("layers").join(diff_id.hex()).join("fs")
     }
 
-    /// A path in `tmp` that nothing else uses; what is there is removed on drop.
+    /// Returns a unique path in `tmp`, which is removed on drop.
     pub(super) fn temp(&self, what: &str) -> Temp {
         let number = self.temp_counter.fetch_add(1, Ordering::Relaxed);
         Temp(self.root.join("tmp").join(format!("{what}-{number}")))
@@ -335,7 +332,7 @@ impl Inner {
         record::sync_directory(to.parent().unwrap_or(&self.root))
     }
 
-    /// Replaces the names; the last ones stay beside them as a copy.
+    /// Persists the names and keeps the previous version as a backup.
     pub(super) fn save_names(
         &self,
         state: &mut State,
@@ -351,7 +348,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Waits until no other thread makes this, then claims it.
+    /// Takes the exclusive lock on creating `what`, blocking until it is free.
     pub(super) fn claim(&self, what: Claim) -> Claimed<'_> {
         let mut state = self.lock();
         while !state.busy.insert(what) {
@@ -370,7 +367,7 @@ impl Inner {
         FetchSlot { inner: self }
     }
 
-    /// Keeps blobs and layers of these digests, whether they exist yet or not.
+    /// Protects these blobs and layers from garbage collection, even if they do not exist yet.
     pub(super) fn pin(self: &Arc<Self>, digests: impl IntoIterator<Item = Digest>) -> Pins {
         let mut pins = Pins { inner: self.clone(), digests: Vec::new() };
         pins.add(digests);
@@ -378,7 +375,7 @@ impl Inner {
     }
 }
 
-/// Something in `tmp`, removed on drop unless it was renamed away.
+/// A path in `tmp`, removed on drop unless it was renamed.
 pub(super) struct Temp(pub(super) PathBuf);
 
 impl Drop for Temp {
@@ -389,7 +386,7 @@ impl Drop for Temp {
     }
 }
 
-/// A claim, given up on drop.
+/// Guard that releases a claim on drop.
 pub(super) struct Claimed<'a> {
     inner: &'a Inner,
     what: Claim,
@@ -402,7 +399,7 @@ impl Drop for Claimed<'_> {
     }
 }
 
-/// A slot, given back on drop.
+/// Guard that releases a fetch slot on drop.
 pub(super) struct FetchSlot<'a> {
     inner: &'a Inner,
 }
@@ -414,7 +411,7 @@ impl Drop for FetchSlot<'_> {
     }
 }
 
-/// Digests that are kept, until drop.
+/// Guard that pins digests until dropped.
 pub(super) struct Pins {
     inner: Arc<Inner>,
     digests: Vec<Digest>,

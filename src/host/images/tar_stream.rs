@@ -1,19 +1,19 @@
 //! Reads a tar stream (ustar, GNU and PAX) entry by entry with limits on every name and header.
 //!
-//! Not a general reader: sparse files and multi-volume archives are refused, and global PAX
-//! headers are ignored, as no image writer makes them. What a name means is up to the caller.
+//! This is not a general-purpose reader. It rejects sparse files and multi-volume archives and
+//! ignores global PAX headers, since no image builder produces them. The caller interprets paths.
 
 use std::io::{self, Read};
 
 use super::error::{ImageError, Result};
 
-/// Bytes of all extended headers (PAX blocks, GNU long names) before one entry, their own header
-/// blocks included: what they say is kept until the entry comes.
+/// Maximum total size of the extended headers (PAX, GNU long names) before one entry, including
+/// their header blocks. Their content is buffered until the entry arrives.
 const EXTENDED_BYTES_MAX: u64 = 1 << 20;
 
 const BLOCK: usize = 512;
 
-/// What an entry is.
+/// The type of a tar entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Regular,
@@ -40,7 +40,7 @@ pub(super) struct Entry {
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// What the extended headers before an entry said.
+/// Values from the extended headers that precede an entry.
 #[derive(Default)]
 struct Extended {
     path: Option<Vec<u8>>,
@@ -64,7 +64,8 @@ impl<R: Read> TarStream<R> {
         Self { inner, left: 0, padding: 0 }
     }
 
-    /// The next entry, or none at the end of the archive. Skips what is left of the last one.
+    /// Returns the next entry, or `None` at the end of the archive. Skips unread data of the
+    /// previous entry.
     pub(super) fn next_entry(&mut self) -> Result<Option<Entry>> {
         let mut extended = Extended::default();
         let mut room = EXTENDED_BYTES_MAX;
@@ -112,8 +113,7 @@ impl<R: Read> TarStream<R> {
         Ok(())
     }
 
-    /// Skips what is left of an entry. The padding after the last one may be missing: some
-    /// writers end there.
+    /// Skips the rest of an entry. Some writers omit the padding after the last entry.
     fn skip(&mut self) -> Result<()> {
         let (left, padding) = (self.left, self.padding);
         (self.left, self.padding) = (0, 0);
@@ -124,7 +124,7 @@ impl<R: Read> TarStream<R> {
         discard(padding).map(drop).map_err(read_failed)
     }
 
-    /// The next header, or none at the end: a block of zeros or the end of the stream.
+    /// Reads the next header. Returns `None` at a zero block or at EOF.
     fn header_block(&mut self) -> Result<Option<[u8; BLOCK]>> {
         let mut block = [0u8; BLOCK];
         let mut filled = 0;
@@ -149,7 +149,7 @@ impl<R: Read> TarStream<R> {
         Ok(Some(block))
     }
 
-    /// The data of an extended header, taken off the `room` that its entry has for all of them.
+    /// Reads an extended header's data and subtracts its size from the entry's budget `room`.
     fn extended_data(&mut self, size: u64, name: &[u8], room: &mut u64) -> Result<Vec<u8>> {
         let Some(left) = room.checked_sub(size.saturating_add(BLOCK as u64)) else {
             return Err(ImageError::Limit {
@@ -170,7 +170,7 @@ impl<R: Read> TarStream<R> {
 }
 
 impl<R: Read> Read for TarStream<R> {
-    /// The current entry's data; short data is an error, never a silent end.
+    /// Reads the current entry's data. Truncated data is an error rather than EOF.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let most = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
         if most == 0 {
@@ -186,9 +186,9 @@ impl<R: Read> Read for TarStream<R> {
     }
 }
 
-/// A stream that failed below the tar format: broken compression, a closed connection.
+/// Converts an error of the underlying stream, such as corrupt compression or a closed connection.
 pub(super) fn read_failed(source: io::Error) -> ImageError {
-    // A limit that the stream itself enforces travels inside the I/O error.
+    // The stream reports its own limit errors wrapped in an I/O error.
     match source.downcast::<ImageError>() {
         Ok(inner) => inner,
         Err(source) => ImageError::Input { what: "the archive".to_owned(), source },
@@ -229,7 +229,7 @@ fn entry_of(
     };
     let mtime = match extended.mtime {
         Some(mtime) => mtime,
-        // Some writers leave nonsense or a time before 1970 here; neither matters.
+        // Some writers store garbage or a time before 1970 here. Use 0 for both.
         None => (number(&block[136..148]).and_then(|t| i64::try_from(t).ok()).unwrap_or(0), 0),
     };
     let uid = extended.uid.map_or_else(|| field(108..116, "owner"), Ok)?;
@@ -241,7 +241,7 @@ fn entry_of(
         mode: narrow(field(100..108, "mode")? & 0o7777, "mode")?,
         uid: narrow(uid, "owner")?,
         gid: narrow(gid, "group")?,
-        // Only regular files carry data; a size elsewhere is what some writers leave there.
+        // Only regular files have data, although some writers set a size on other entries.
         size: if kind == Kind::Regular { extended.size.unwrap_or(size) } else { 0 },
         mtime,
         device,
@@ -263,7 +263,7 @@ fn until_nul(bytes: &[u8]) -> Vec<u8> {
     bytes.split(|byte| *byte == 0).next().unwrap_or_default().to_vec()
 }
 
-/// Octal text, or a big-endian number with the top bit set (GNU). Nothing means zero.
+/// Parses octal text, or a big-endian number with the top bit set (GNU). An empty field is zero.
 fn number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         // A negative number has the next bit set too; nothing here may be negative.
@@ -393,7 +393,7 @@ mod tests {
         assert_eq!(pax_time("x"), None);
     }
 
-    /// Headers without end before one entry, each with attributes that are kept until it comes.
+    /// Attributes are buffered until their entry arrives, so a long run of headers must be bounded.
     #[test]
     fn extended_headers_of_one_entry_share_a_limit() {
         let value = vec![b'v'; 60_000];
@@ -425,7 +425,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_header_makes_it_panic_or_read_past_its_data(
+        fn arbitrary_headers_do_not_panic_or_overread(
             flags in proptest::collection::vec(any::<u8>(), 1..4),
             edits in proptest::collection::vec((0usize..BLOCK, any::<u8>()), 0..8),
             data in proptest::collection::vec(any::<u8>(), 0..1500),
@@ -448,7 +448,7 @@ mod tests {
         }
 
         #[test]
-        fn no_pax_header_makes_it_panic(data in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_pax_headers_do_not_panic(data in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut extended = Extended::default();
             if read_pax(&data, &mut extended).is_ok() {
                 prop_assert!(extended.path.is_none_or(|path| path.len() < 200));

@@ -1,9 +1,9 @@
 //! Unpacks one layer into a directory that becomes a lower directory of overlayfs.
 //!
-//! Everything is resolved with openat2 inside the layer's root, so no name, symbolic link or hard
-//! link of the archive reaches outside. Whiteouts become overlayfs's own (device 0/0,
-//! `trusted.overlay.opaque`). Not here: syncing and publishing the directory (`layers` does that).
-//! The caller's thread does all the work; memory is one buffer and the list of directory times.
+//! All paths are resolved with openat2 inside the layer's root, so no name, symlink or hard link in
+//! the archive can escape. Whiteouts are converted to overlayfs form (device 0/0,
+//! `trusted.overlay.opaque`). `layers` syncs and publishes the directory. The work runs on the
+//! calling thread and allocates only one buffer and the list of directory times.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -28,13 +28,14 @@ use super::xattr;
 use crate::host::tree::remove_tree;
 use crate::model::digest::Digest;
 
-/// Bytes of one entry's name.
+/// Maximum length of an entry's path.
 pub(super) const PATH_BYTES_MAX: usize = 4095;
 
-/// What a directory whose time is remembered until the end counts besides its path.
+/// Memory charged for each deferred directory mtime, in addition to its path.
 const TIME_BYTES: u64 = 96;
 
-/// How often openat2 is tried again when a rename elsewhere on the machine disturbed it.
+/// Maximum openat2 retries after `EAGAIN`, which a concurrent rename anywhere on the host can
+/// cause.
 const RESOLVE_RETRIES_MAX: u32 = 128;
 
 const COPY_BYTES: usize = 64 * 1024;
@@ -42,12 +43,12 @@ const WHITEOUT: &[u8] = b".wh.";
 const WHITEOUT_META: &[u8] = b".wh..wh.";
 const WHITEOUT_OPAQUE: &[u8] = b".wh..wh..opq";
 
-/// What a layer turned out to be.
+/// The result of unpacking a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unpacked {
-    /// Digest of the plain tar stream.
+    /// Digest of the uncompressed tar stream.
     pub(super) diff_id: Digest,
-    /// Bytes of its regular files.
+    /// Total size of the regular files.
     pub(super) bytes: u64,
 }
 
@@ -79,11 +80,11 @@ pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<
 struct Layer {
     path: PathBuf,
     root: Rc<OwnedFd>,
-    /// The last parent directory; dropped as soon as anything is removed.
+    /// Cache of the last parent directory. Invalidated whenever anything is removed.
     last_parent: Option<(Vec<u8>, Rc<OwnedFd>)>,
-    /// Times are set at the end: what is put into a directory changes them.
+    /// Directory mtimes are set last, because creating entries changes them.
     directory_times: BTreeMap<Vec<u8>, TimeSpec>,
-    /// Bytes that they may still take; a layer with more is refused.
+    /// Remaining byte budget for `directory_times`. A layer that exceeds it is rejected.
     times_room: u64,
     times_bytes_max: u64,
     space: SpaceGuard,
@@ -110,7 +111,7 @@ impl Layer {
         })
     }
 
-    /// Puts one entry where it belongs, replacing what an earlier entry put there.
+    /// Extracts one entry, replacing any earlier entry at the same path.
     fn place(&mut self, entry: &Entry, data: &mut impl Read) -> Result<()> {
         let parts = components(&entry.path, &entry.path)?;
         let Some((name, parents)) = parts.split_last() else {
@@ -140,7 +141,7 @@ impl Layer {
         }
     }
 
-    /// Opens the directory that holds the entry; makes what is missing, root's and 0755.
+    /// Opens the entry's parent directory. Missing directories are created as root with mode 0755.
     fn parent(&mut self, parents: &[&[u8]], entry: &Entry) -> Result<Rc<OwnedFd>> {
         if parents.is_empty() {
             return Ok(self.root.clone());
@@ -166,7 +167,7 @@ impl Layer {
         Ok(fd)
     }
 
-    /// Opens `parts`, whose last one is in `above`, and makes it if it is missing.
+    /// Opens the directory `parts`, a child of `above`, creating it if missing.
     fn parent_step(&mut self, above: &OwnedFd, parts: &[&[u8]], entry: &Entry) -> Result<OwnedFd> {
         let joined = parts.join(&b'/');
         let name = parts.last().copied().unwrap_or_default();
@@ -176,7 +177,8 @@ impl Layer {
             Err(Errno::ENOENT) => {
                 mkdirat(above, name, mode).map_err(|e| self.io(entry, e))?;
             }
-            // A whiteout of this layer hides what is below; a directory in its place is opaque.
+            // A directory that replaces a whiteout of this layer must be opaque, to keep lower
+            // layers hidden.
             Err(Errno::ENOTDIR) if is_whiteout_at(above, name) => {
                 unlinkat(above, name, UnlinkatFlags::NoRemoveDir).map_err(|e| self.io(entry, e))?;
                 mkdirat(above, name, mode).map_err(|e| self.io(entry, e))?;
@@ -188,7 +190,7 @@ impl Layer {
         self.resolve(&joined).map_err(|e| self.io(entry, e))
     }
 
-    /// Opens a directory with the layer as the root of all symbolic links on the way.
+    /// Opens a directory, resolving symlinks with the layer as the root.
     fn resolve(&self, path: &[u8]) -> nix::Result<OwnedFd> {
         let how =
             OpenHow::new().flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC).resolve(
@@ -205,7 +207,8 @@ impl Layer {
         }
     }
 
-    /// Removes what is at the entry's place unless both are directories. Tells what was there.
+    /// Removes any existing file at the entry's path, unless both are directories. Returns what was
+    /// there.
     fn clear_place(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<Replaced> {
         let stat = match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
@@ -214,7 +217,7 @@ impl Layer {
         };
         if !is_kind(&stat, SFlag::S_IFDIR) {
             let was_whiteout = is_whiteout(&stat);
-            // It may be the link that the last parent was reached through.
+            // The cached parent may have been resolved through this symlink.
             self.last_parent = None;
             unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).map_err(|e| self.io(entry, e))?;
             return Ok(if was_whiteout { Replaced::Whiteout } else { Replaced::Nothing });
@@ -223,7 +226,7 @@ impl Layer {
             return Ok(Replaced::KeptDirectory);
         }
         self.last_parent = None;
-        // Moved to the root under a name no entry can have, so that its depth does not matter.
+        // Move it to the root under a reserved name, so that its depth does not matter.
         let shelf: &[u8] = b".wh..wh.removing";
         nix::fcntl::renameat(parent, name, &*self.root, shelf).map_err(|e| self.io(entry, e))?;
         let shelf = self.path.join(".wh..wh.removing");
@@ -231,7 +234,7 @@ impl Layer {
         Ok(Replaced::Nothing)
     }
 
-    /// Applies a whiteout: it hides what lower layers have, never what this layer has.
+    /// Applies a whiteout. It hides files of lower layers, never those of this layer.
     fn whiteout(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
         if name == WHITEOUT_OPAQUE {
             return self.mark_opaque(parent, entry);
@@ -357,7 +360,7 @@ impl Layer {
         fchmodat(parent, name, mode, FchmodatFlags::FollowSymlink).map_err(|e| self.io(entry, e))
     }
 
-    /// Owner and time of what has no descriptor: links and devices.
+    /// Sets owner and mtime by name, for symlinks and devices, which are not opened.
     fn finish_node(&self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
         let (owner, group) = owner_of(entry)?;
         fchownat(parent, name, owner, group, AtFlags::AT_SYMLINK_NOFOLLOW)
@@ -367,7 +370,7 @@ impl Layer {
             .map_err(|e| self.io(entry, e))
     }
 
-    /// Owner, mode and attributes, in the order in which none of them clears another.
+    /// Sets owner, mode and xattrs, in an order in which none clears another.
     fn finish_open(&self, fd: &OwnedFd, entry: &Entry) -> Result<()> {
         let (owner, group) = owner_of(entry)?;
         fchown(fd, owner, group).map_err(|e| self.io(entry, e))?;
@@ -377,7 +380,7 @@ impl Layer {
                 continue;
             }
             match xattr::set(fd, name, value) {
-                // Attributes of users and access lists are a nicety; capabilities are not.
+                // User xattrs and ACLs are optional, but file capabilities are required.
                 Err(Errno::ENOTSUP) if !name.starts_with(b"security.") => {}
                 result => result.map_err(|e| self.io(entry, e))?,
             }
@@ -399,7 +402,7 @@ impl Layer {
                     utimensat(&fd, ".", time, time, UtimensatFlags::FollowSymlink)
                         .map_err(|e| ImageError::io("set the time of", &self.path, e))?;
                 }
-                // A later entry put something else in its place.
+                // A later entry replaced the directory.
                 Err(Errno::ENOENT | Errno::ENOTDIR) => {}
                 Err(e) => return Err(ImageError::io("set the time of", &self.path, e)),
             }
@@ -407,7 +410,7 @@ impl Layer {
         Ok(())
     }
 
-    /// Names the entry that a system call failed for.
+    /// Converts a system call failure to an error that names the entry.
     fn io(&self, entry: &Entry, source: Errno) -> ImageError {
         let why = match source {
             Errno::ENOTDIR => "a part of its path is not a directory",
@@ -431,7 +434,7 @@ impl Layer {
     }
 }
 
-/// What an entry's place held before.
+/// What existed at an entry's path before extraction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Replaced {
     Nothing,
@@ -439,7 +442,8 @@ enum Replaced {
     KeptDirectory,
 }
 
-/// The parts of a name below the root. Absolute names are taken below it; `..` is refused.
+/// Splits a path into components. Absolute paths are treated as relative to the root, and `..` is
+/// rejected.
 fn components<'a>(path: &'a [u8], entry: &[u8]) -> Result<Vec<&'a [u8]>> {
     if path.len() > PATH_BYTES_MAX {
         return Err(ImageError::archive(&path[..64], "its name is too long"));
@@ -456,7 +460,7 @@ fn components<'a>(path: &'a [u8], entry: &[u8]) -> Result<Vec<&'a [u8]>> {
 }
 
 fn owner_of(entry: &Entry) -> Result<(Option<Uid>, Option<Gid>)> {
-    // The kernel takes this number as "leave it".
+    // chown treats this value as "do not change".
     if entry.uid == u32::MAX || entry.gid == u32::MAX {
         return Err(ImageError::archive(&entry.path, "its owner is out of range"));
     }

@@ -1,4 +1,5 @@
-//! Extended attributes: which ones of an archive are wanted, and the call that nix lacks.
+//! Extended attributes: the allowlist for layer archives, and an `fsetxattr` wrapper, which nix
+//! lacks.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -6,8 +7,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use nix::errno::Errno;
 use nix::libc;
 
-/// Capabilities, users' attributes and access lists. Never `trusted.*` and never anything of
-/// overlayfs's own: with those, a layer could redirect lookups into other layers.
+/// Allows capabilities, user attributes and ACLs. Rejects `trusted.*` and overlayfs attributes,
+/// which would let a layer redirect lookups into other layers.
 pub(super) fn is_wanted(name: &[u8]) -> bool {
     name == b"security.capability"
         || name == b"system.posix_acl_access"

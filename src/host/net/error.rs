@@ -1,4 +1,4 @@
-//! What may go wrong with the tasks' network. Each variant is one operation; the source is apart.
+//! Errors of task networking. Each variant names the failed operation, and the cause is its source.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -10,88 +10,70 @@ use super::sysctl::SysctlError;
 use crate::base::id::TaskId;
 use crate::host::netlink::NetlinkError;
 
-/// What may go wrong.
+/// A task networking error.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// Routing netlink.
+    /// A netlink request for a task failed.
     #[error("cannot set up the network of task {task}")]
     Task {
-        /// Which task.
         task: TaskId,
-        /// Why.
         #[source]
         source: NetlinkError,
     },
-    /// Links or routes of the host.
+    /// A netlink request for the host's interfaces or routes failed.
     #[error("cannot examine or change the host's network")]
     Host(#[source] NetlinkError),
-    /// A namespace.
     #[error("cannot handle the namespace of task {task}")]
     Netns {
-        /// Which task.
         task: TaskId,
-        /// Why.
         #[source]
         source: NetnsError,
     },
-    /// The nft table.
     #[error("cannot change the packet rules")]
     Nft(#[source] NftError),
-    /// A kernel setting.
     #[error("cannot prepare the kernel's network")]
     Sysctl(#[source] SysctlError),
     /// A directory or file under the exec root.
     #[error("cannot {doing} {path}", path = .path.display())]
     File {
-        /// What was to be done.
         doing: &'static str,
-        /// To what.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The kernel makes no veth.
+    /// The kernel lacks veth support.
     #[error("the kernel has no veth links (run: modprobe veth, or build it with CONFIG_VETH)")]
     NoVeth,
-    /// Another program's link or task has the address.
+    /// Another interface already has a route to the address.
     #[error(
         "the address {address} of task {task} is in use on another link of this machine (see: ip \
          route get {address})"
     )]
     AddressTaken {
-        /// Which task.
         task: TaskId,
-        /// Which address.
         address: Ipv4Addr,
     },
-    /// Another task has the link's name.
+    /// Another task's interface has the same name.
     #[error("the link {link} of task {task} belongs to {owner:?}")]
     LinkTaken {
-        /// Which task.
         task: TaskId,
-        /// Which link.
         link: String,
-        /// Its label.
+        /// The existing interface's alias.
         owner: String,
     },
     /// The caller gave no address, too many, or one outside its subnet.
     #[error("task {task} has {detail}")]
     BadTask {
-        /// Which task.
         task: TaskId,
-        /// What is wrong.
         detail: String,
     },
-    /// No thread that keeps the table.
+    /// Cannot spawn the thread that monitors the nft table.
     #[error("cannot start the thread that keeps the packet rules")]
     Watch(#[source] io::Error),
-    /// No helper thread.
+    /// Cannot spawn the namespace helper thread.
     #[error("cannot start a thread for the namespace of task {task}")]
     Thread {
-        /// Which task.
         task: TaskId,
-        /// Why.
         #[source]
         source: io::Error,
     },

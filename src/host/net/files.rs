@@ -1,30 +1,29 @@
-//! The texts of a task's `/etc/hosts` and `/etc/resolv.conf`, as Docker writes them. Pure.
+//! Renders a task's `/etc/hosts` and `/etc/resolv.conf` as Docker does. No I/O.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Where names are asked for when the host names no server that a task can reach: Docker's own
-/// choice.
+/// Docker's fallback name servers, used if a task can reach none of the host's.
 pub const NAMESERVERS_DEFAULT: [Ipv4Addr; 2] =
     [Ipv4Addr::new(8, 8, 8, 8), Ipv4Addr::new(8, 8, 4, 4)];
 
-/// The file of systemd-resolved that names the real servers; the host's own file then names only
-/// a loopback address (resolved.conf(5)).
+/// The systemd-resolved file that lists the upstream servers. The host's `/etc/resolv.conf` then
+/// lists only a loopback address (resolved.conf(5)).
 pub const RESOLVED_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
-/// What a service says about name resolution; an empty part is taken from the host.
+/// A service's DNS configuration. Empty fields are inherited from the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resolver {
     /// Servers, in order.
     pub nameservers: Vec<IpAddr>,
-    /// Domains that are tried behind a short name; a single `.` means none at all.
+    /// Search domains. A single `.` means none.
     pub search: Vec<String>,
     /// Options such as `ndots:2`.
     pub options: Vec<String>,
 }
 
-/// The text of `/etc/hosts`: Docker's head, the task's own name for each address, then the
-/// service's extra lines in their order.
+/// Renders `/etc/hosts`: Docker's standard entries, the service's extra hosts in order, then the
+/// task's hostname for each of its addresses.
 #[must_use]
 pub fn render_hosts(hostname: &str, own: &[Ipv4Addr], extra: &[(String, IpAddr)]) -> String {
     let mut text = String::from(
@@ -49,9 +48,9 @@ pub fn only_loopback_servers(host: &str) -> bool {
         && servers.all(|server| server.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
 }
 
-/// The text of `/etc/resolv.conf`: what `wanted` says, and for the rest what the host's file says
-/// without the servers that a task cannot reach: loopback (the host's, not the task's) and IPv6
-/// (a task has none). Where no server is left, [`NAMESERVERS_DEFAULT`].
+/// Renders `/etc/resolv.conf` from `wanted`, taking empty fields from the host's file. Host servers
+/// that a task cannot reach (loopback and IPv6) are dropped. If none remain, uses
+/// [`NAMESERVERS_DEFAULT`].
 #[must_use]
 pub fn render_resolv_conf(host: &str, wanted: &Resolver) -> String {
     let mut servers: Vec<IpAddr> = wanted.nameservers.clone();
@@ -90,7 +89,7 @@ pub fn render_resolv_conf(host: &str, wanted: &Resolver) -> String {
     text
 }
 
-/// All words behind a keyword at the start of a line.
+/// The values of all lines that start with `keyword`.
 pub(super) fn values<'a>(text: &'a str, keyword: &'a str) -> impl Iterator<Item = &'a str> {
     text.lines().flat_map(move |line| {
         let mut words = line.split_whitespace();
@@ -106,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_is_dockers() {
+    fn hosts_file_matches_docker() {
         let extra = [("db".to_owned(), IpAddr::from([192, 0, 2, 7]))];
         expect![[r#"
             127.0.0.1	localhost
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_out_of_reach_are_left_out() {
+    fn unreachable_servers_are_dropped() {
         let host = "# made by hand\ndomain old\nsearch lan home\nnameserver 127.0.0.53\n\
                     nameserver 192.0.2.1\nnameserver 2001:db8::1\nnameserver junk\n\
                     options edns0 trust-ad\n";
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_server_in_reach_there_is_a_default() {
+    fn falls_back_to_default_servers() {
         expect![[r#"
             nameserver 8.8.8.8
             nameserver 8.8.4.4
@@ -147,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_services_own_wishes_win() {
+    fn service_dns_config_overrides_the_host() {
         let wanted = Resolver {
             nameservers: vec![IpAddr::from([127, 0, 0, 1])],
             search: vec![".".to_owned()],

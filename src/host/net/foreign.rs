@@ -1,8 +1,9 @@
-//! Other programs' packet rules. What one of their chains drops is gone, whatever our own table says.
+//! Coexistence with other programs' nftables chains. A drop in any of them is final, regardless of
+//! skep's table.
 //!
-//! Docker and most firewalls drop what is forwarded unless a rule says otherwise. As Docker does for its
-//! links, the daemon adds such rules for its own. They are the last of the chain, so what the user
-//! forbids stays forbidden; who may reach a task is judged by our own table all the same.
+//! Docker and most firewalls drop forwarded packets by default. Like Docker, the daemon adds accept
+//! rules for its own interfaces. They are appended to the chain, so the user's drop rules still
+//! apply, and skep's table still controls access to tasks.
 
 use super::nft::Nft;
 use super::{Names, Net, NftError, Table};
@@ -13,15 +14,15 @@ use crate::base::chain;
 struct Chain {
     /// Family, table and chain.
     name: String,
-    /// Drops what no rule accepts.
+    /// The chain's policy is `drop`.
     drops: bool,
-    /// Handles of the rules that name our links.
+    /// Handles of the rules that match skep's interfaces.
     ours: Vec<String>,
 }
 
 impl Net {
-    /// Lets tasks' packets be forwarded where another program would drop them; what is in the way
-    /// still.
+    /// Adds accept rules for task traffic to other programs' forward chains whose policy is `drop`.
+    /// Returns a warning for each failure.
     pub(super) fn let_forwarded(&self, table: &Table) -> Vec<String> {
         if !table.wanted {
             return Vec::new();
@@ -47,7 +48,7 @@ impl Net {
         closed.filter_map(open).collect()
     }
 
-    /// Takes back what [`Self::let_forwarded`] has done.
+    /// Removes the rules added by [`Self::let_forwarded`].
     pub(super) fn forward_no_more(&self) -> Result<(), NftError> {
         let delete = |chain: &Chain| -> String {
             let Chain { name, ours, .. } = chain;
@@ -64,7 +65,7 @@ fn chains(nft: &Nft, names: &Names) -> Result<Vec<Chain>, NftError> {
     Ok(found.into_iter().filter(|chain| !chain.name.starts_with(&own)).collect())
 }
 
-/// Such chains in the text of `nft -a list ruleset`.
+/// Parses the IPv4 forward chains from the output of `nft -a list ruleset`.
 fn read(listing: &str, links: &str) -> Vec<Chain> {
     let named = format!("ifname \"{links}*\"");
     let (mut table, mut chain) = ("", "");
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_that_drops_and_the_rules_for_our_links_are_found() {
+    fn parses_forward_chains_and_own_rules() {
         let listing = "table ip filter { # handle 1
             \tchain DOCKER-USER { # handle 2
             \t\tiifname \"skabcd*\" drop # handle 9

@@ -1,25 +1,24 @@
-//! The network of this node's tasks: a pinned namespace, one veth and its addresses for each task,
-//! and one nft table for all.
+//! Task networking on this node: a pinned namespace, a veth pair and addresses for each task, and
+//! one shared nft table.
 //!
-//! It is not the allocator (addresses come in) and not the data plane (published ports are the
-//! proxy's). The kernel is the only memory: what a daemon owns is found again by the names of its
-//! links and the mark on its routes, so that a crash between two steps leaves nothing that
-//! [`Net::list_tasks`] and [`Net::retain`] do not find.
+//! Addresses are allocated elsewhere, and the proxy serves published ports. All state lives in the
+//! kernel. A daemon recognises its resources by interface name and route marker, so
+//! [`Net::list_tasks`] and [`Net::retain`] find anything that a crash between two steps leaves
+//! behind.
 //!
-//! - The steps of a task, in order: pin the namespace, make the veth, configure both ends, route
-//!   its addresses to it, let it through the table. Each is idempotent; taking away goes backwards.
-//! - Until the last step every packet of the task is dropped: the table knows links by the
-//!   daemon's prefix and sources by name.
-//! - The host gives each link the same gateway address, link-local and fixed as a neighbour, so a
-//!   task needs no ARP and learns nothing of its neighbours. Tasks reach the host by it, as in
-//!   Docker; what listens on the host's loopback stays out of reach.
-//! - A `drop` in another program's table is final. Where one drops all that is forwarded, as Docker's
-//!   does, a rule there lets the tasks' packets through; with what comes in to the host that is not
-//!   needed (`ruleset`).
+//! - Setup order: pin the namespace, create the veth, configure both ends, add host routes, add the
+//!   task to the table. Each step is idempotent. Teardown runs in reverse.
+//! - Until the last step all of the task's packets are dropped: the table matches interfaces by the
+//!   daemon's prefix and accepts only listed sources.
+//! - Every host-side interface has the same link-local gateway address and static neighbour
+//!   entries, so a task needs no ARP and learns nothing about its neighbours. As in Docker, tasks
+//!   reach the host at the gateway address but cannot reach its loopback.
+//! - A `drop` in another program's table is final. If one drops all forwarded packets, as Docker's
+//!   does, skep adds accept rules there. Traffic to the host itself needs none (see `ruleset`).
 //!
-//! Threads: any, one call for one task at a time. Each task's set-up runs on a helper thread that
-//! ends with the call; changes of the table are made one after the other behind a lock. The calling
-//! thread must be in the daemon's own network namespace.
+//! Threads: any thread in the daemon's own network namespace may call, but only one call per task
+//! at a time. Each setup runs on a helper thread that exits with the call. A lock serialises table
+//! changes.
 
 mod error;
 pub mod files;
@@ -60,82 +59,80 @@ use crate::host::failpoint::{self, Point};
 use crate::host::netlink::{Link, Socket};
 use crate::model::network::{Reach, Subnet};
 
-/// Networks that one task may be on.
+/// Maximum number of networks per task.
 pub const ADDRESSES_MAX: usize = 64;
 
-/// Who made a route: our number among the `RTPROT_*`, of which 0–63 are given to others.
+/// The `RTPROT_*` value that marks skep's routes. 0–63 are assigned to others.
 const ROUTE_PROTOCOL: u8 = 83;
 
-/// Largest packet on a task's link where the way to the outside takes as much.
+/// MTU of a task's interface, unless the uplink's is smaller.
 const MTU_MAX: u32 = 1500;
 
 type Result<T> = std::result::Result<T, NetError>;
 
-/// What the network of a daemon depends on.
+/// A daemon's network settings.
 #[derive(Clone, Debug)]
 pub struct NetConfig {
-    /// Names of links, table and gateway come from this.
+    /// Interface names, the table name and the gateway address are derived from this.
     pub data_root: PathBuf,
     /// Holds `netns/TASK`.
     pub exec_root: PathBuf,
-    /// Lets the node route between its other interfaces after the daemon has enabled forwarding.
+    /// Allows routing between the node's other interfaces after the daemon has enabled forwarding.
     pub allow_transit: bool,
 }
 
 /// One address of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskAddress {
-    /// The network it is on.
     pub network: NetworkId,
-    /// The address.
     pub address: Ipv4Addr,
     /// The network's subnet.
     pub subnet: Subnet,
-    /// Whom the network's tasks reach by it.
+    /// The network's isolation mode.
     pub reach: Reach,
 }
 
-/// The network that a task wants.
+/// The desired network configuration of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskNet {
-    /// Whose.
     pub task: TaskId,
-    /// At least one; the first is the source of what leaves the cluster.
+    /// Not empty. The first is the source address for traffic that leaves the cluster.
     pub addresses: Vec<TaskAddress>,
-    /// It has a way to the outside.
+    /// Whether the task gets a default route.
     pub outside: bool,
 }
 
-/// The network that a task has.
+/// The network endpoint created for a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskEndpoint {
     /// The pinned namespace, for the bundle.
     pub netns: PathBuf,
     /// The host's end of the veth.
     pub link: String,
-    /// The host as the task sees it.
+    /// The host's address as seen from the task.
     pub gateway: Ipv4Addr,
 }
 
-/// How far a set-up has gone.
+/// The steps of task network setup, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
     /// The namespace is pinned.
     Pinned,
-    /// The veth is made.
+    /// The veth pair exists.
     Linked,
     /// Both ends are configured and up.
     Configured,
     /// The host has routes to the addresses.
     Routed,
-    /// The table lets the task through.
+    /// The table accepts the task's packets.
     Ruled,
 }
 
-/// What is known of the table beside what the kernel has.
+/// In-memory state of the nft table.
 #[derive(Debug, Default)]
 struct Table {
-    /// It was made and not taken away by this daemon: where it is gone, another program did it.
+    /// This daemon created the table and has not removed it. If it is missing, another program
+    /// removed it.
     wanted: bool,
 }
 
@@ -151,11 +148,11 @@ pub struct Net {
 }
 
 impl Net {
-    /// Opens the network: replaces the table by one made from what the kernel holds, so that tasks
-    /// that run go on running.
+    /// Rebuilds the nft table from the kernel's interfaces and routes, so that running tasks keep
+    /// their connectivity.
     ///
     /// # Errors
-    /// When nft or a part of the kernel is missing, which the error names.
+    /// nft or a kernel feature is missing. The error names it.
     pub fn open(config: NetConfig) -> Result<Self> {
         let nft = Nft::find().map_err(NetError::Nft)?;
         let names = Names::new(&config.data_root);
@@ -175,8 +172,8 @@ impl Net {
         Ok(net)
     }
 
-    /// What tasks do not reach as of now: what other programs' rules keep from them, and what lies under the
-    /// swarm's own networks.
+    /// Current connectivity warnings: traffic blocked by other programs' rules, and host networks
+    /// shadowed by swarm networks.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.let_forwarded(&self.lock());
@@ -197,30 +194,22 @@ impl Net {
         self.config.exec_root.join("netns").join(task.to_string())
     }
 
-    /// Gives a task its network but for the packet rules; what is there already stays. The container
-    /// can be made, and must not be started before [`Net::open_task`]. What a failure leaves,
-    /// [`Net::remove_task`] takes away.
-    ///
-    /// # Errors
-    /// What failed, and for which task.
+    /// Sets up a task's network, except for the packet rules. Idempotent. The container can then be
+    /// created, but must not start before [`Net::open_task`]. After a failure, [`Net::remove_task`]
+    /// cleans up.
     pub fn link_task(&self, task: &TaskNet) -> Result<TaskEndpoint> {
         self.ensure_until(task, Step::Routed)
     }
 
-    /// Lets a task's packets through the rules.
-    ///
-    /// # Errors
-    /// What failed, and for which task.
+    /// Adds the task to the table, so that its packets are accepted.
     pub fn open_task(&self, task: &TaskNet) -> Result<()> {
         self.let_through(task, &self.names.link(task.task))?;
         failpoint::hit(Point::NetLetThrough);
         Ok(())
     }
 
-    /// The steps up to and with `last`: what a crash behind that step leaves.
-    ///
-    /// # Errors
-    /// What failed, and for which task.
+    /// Runs the setup steps up to and including `last`, which gives the same state as a crash after
+    /// that step.
     pub fn ensure_until(&self, task: &TaskNet, last: Step) -> Result<TaskEndpoint> {
         check(task)?;
         let endpoint = TaskEndpoint {
@@ -247,10 +236,10 @@ impl Net {
         Ok(endpoint)
     }
 
-    /// Takes a task's network away; what is not there is no error.
+    /// Removes a task's network. Idempotent.
     ///
     /// # Errors
-    /// The first failure; the later steps are done all the same.
+    /// Returns the first failure, but still runs the remaining steps.
     pub fn remove_task(&self, task: TaskId) -> Result<()> {
         let link = self.names.link(task);
         let mut socket = Socket::open().map_err(NetError::Host)?;
@@ -267,10 +256,7 @@ impl Net {
         unlinked.and(pinned.map(|_| ()))
     }
 
-    /// The tasks that have a network here, whole or in part.
-    ///
-    /// # Errors
-    /// When links or pins cannot be listed.
+    /// Lists the tasks that have a complete or partial network on this node.
     pub fn list_tasks(&self) -> Result<BTreeSet<TaskId>> {
         let path = self.config.exec_root.join("netns");
         let failed = |source| NetError::File { doing: "list", path: path.clone(), source };
@@ -286,11 +272,11 @@ impl Net {
         Ok(tasks)
     }
 
-    /// Takes away the network of every task that is not in `keep`, and what has no task at all;
-    /// says what it took.
+    /// Removes the networks of all tasks not in `keep`, and orphaned interfaces. Returns the names
+    /// of what was removed.
     ///
     /// # Errors
-    /// The first failure; the others are taken away all the same.
+    /// Returns the first failure, but still removes the rest.
     pub fn retain(&self, keep: &BTreeSet<TaskId>) -> Result<Vec<String>> {
         let mut gone = Vec::new();
         let mut result = Ok(());
@@ -309,11 +295,11 @@ impl Net {
         result.map(|()| gone)
     }
 
-    /// Takes away everything this daemon has made: the tasks' networks, the table, the routes, and
-    /// packet forwarding if it was off before and no other daemon of this kind is here.
+    /// Removes all task networks, the table and the routes. Disables IP forwarding if it was off
+    /// originally and no other skep daemon runs on the host.
     ///
     /// # Errors
-    /// The first failure; the others are taken away all the same.
+    /// Returns the first failure, but still removes the rest.
     pub fn teardown_all(&self) -> Result<()> {
         let tasks = self.retain(&BTreeSet::new()).map(|_| ());
         let mut socket = Socket::open().map_err(NetError::Host)?;
@@ -331,10 +317,7 @@ impl Net {
         tasks.and(routes).and(removed).and(closed).and(undelivered).and(restored)
     }
 
-    /// Puts the table back if another program has flushed it; true if it was gone.
-    ///
-    /// # Errors
-    /// When nft fails.
+    /// Restores the table if another program flushed it. Returns true if it was missing.
     pub fn repair_table(&self) -> Result<bool> {
         let mut table = self.lock();
         if !table.wanted {
@@ -349,8 +332,8 @@ impl Net {
         Ok(true)
     }
 
-    /// Deletes a link of ours and what the table holds for it. Nobody makes the table anew from the
-    /// kernel's routes in between: it would hold the link again, for ever.
+    /// Deletes an interface and its table entries. The lock is held throughout, because a table
+    /// rebuild in between would add the interface back permanently.
     fn delete(&self, socket: &mut Socket, link: &Link) -> Result<()> {
         let table = self.lock();
         let ruled = self.shut_out(socket, &table, link);
@@ -360,7 +343,7 @@ impl Net {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        // The kernel's state is whole after each call.
+        // Poisoning is harmless: the kernel's state is consistent after each call.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -381,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_needs_addresses_of_its_networks() {
+    fn task_addresses_are_validated() {
         let subnet = Subnet { base: Ipv4Addr::new(10, 0, 1, 0), prefix: 24 };
         let network = NetworkId::new(1);
         let address = |d| TaskAddress {

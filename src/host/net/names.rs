@@ -1,7 +1,7 @@
-//! Names and numbers that one daemon uses in a network namespace it may share with other daemons.
+//! Per-daemon names and numbers, for a network namespace that several daemons may share.
 //!
-//! All are derived from the data root, so that two daemons never meet and a restarted one finds
-//! its own again. Pure.
+//! All are derived from the data root, so that daemons do not collide and a restarted daemon finds
+//! its own resources. No I/O.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -10,37 +10,39 @@ use crate::base::id::TaskId;
 use crate::host::netlink::Mac;
 use crate::model::network::Reach;
 
-/// The data root whose table has the plain name.
+/// The default data root. Its table name has no tag.
 pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
-/// Digits of the daemon's tag in the name of a link.
+/// Length of the daemon's tag in an interface name.
 const TAG_CHARS: usize = 4;
 
-/// Digits of the task's id in the name of a link: with `sk` and the tag, the kernel's 15.
+/// Length of the task ID prefix in an interface name. With `sk` and the tag it fills the kernel's
+/// limit of 15.
 const TASK_CHARS: usize = 9;
 
-/// Block of link-local addresses that clouds use for themselves (169.254.169.254).
+/// Third octet of the link-local block that cloud metadata services use (169.254.169.254).
 const CLOUD_BLOCK: u8 = 169;
 
 /// The names of one daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
-    /// Four digits that stand for the data root.
+    /// Four base-36 digits derived from the data root.
     pub tag: String,
-    /// How the names of its links begin, for nft with a `*` behind it.
+    /// Prefix of the daemon's interface names. nft rules match it with a trailing `*`.
     pub link_prefix: String,
     /// Its nft table, in the family `inet`.
     pub table: String,
-    /// The tasks' gateway, on every link of this daemon.
+    /// The tasks' gateway address, assigned to all of the daemon's interfaces.
     pub gateway: Ipv4Addr,
     /// Last three bytes of the metric of its guard routes.
     pub(super) guard: [u8; 3],
-    /// The log group by which its rules tell the proxy of datagrams that begin something, and of pings.
+    /// The nflog group that passes pings and datagrams of new UDP flows to the proxy.
     pub datagrams: u16,
-    /// The same for connections: who floods the other one keeps nobody from dialling.
+    /// The nflog group for TCP SYNs. It is separate so that a UDP flood cannot block new
+    /// connections.
     pub calls: u16,
-    /// Mark of the packets that its rules hand to the proxy, and number of the routing table that
-    /// delivers these here.
+    /// The fwmark of packets diverted to the proxy, and the ID of the routing table that delivers
+    /// them locally.
     pub mark: u32,
 }
 
@@ -68,7 +70,7 @@ impl Names {
         }
     }
 
-    /// Metric of the guard route of a network. It is the kernel's memory of what the network is.
+    /// The metric of a network's guard route. It stores the network's isolation mode in the kernel.
     #[must_use]
     pub const fn guard_metric(&self, reach: Reach) -> u32 {
         let first = match reach {
@@ -80,7 +82,8 @@ impl Names {
         u32::from_be_bytes([first, a, b, c])
     }
 
-    /// What a network is, by the metric of its guard route; `None` for another daemon's.
+    /// Decodes the isolation mode from a guard route's metric. Returns `None` for another daemon's
+    /// route.
     #[must_use]
     pub fn guarded(&self, metric: u32) -> Option<Reach> {
         let all = [Reach::Joined, Reach::Apart, Reach::Internal];
@@ -95,7 +98,7 @@ impl Names {
         name
     }
 
-    /// Whether a link of this name is this daemon's.
+    /// Whether the interface name belongs to this daemon.
     #[must_use]
     pub fn owns(&self, link: &str) -> bool {
         let digits = link.strip_prefix(&self.link_prefix);
@@ -105,10 +108,10 @@ impl Names {
     }
 }
 
-/// Hardware address of the host's end, the same on every link: each is a segment of its own.
+/// MAC address of the host end. All veth pairs share it, since each is a separate segment.
 pub(super) const GATEWAY_MAC: Mac = [0x02, 0x53, 0, 0, 0, 1];
 
-/// Hardware address of the task's end, from its first address.
+/// MAC address of the task end, derived from the task's first IP address.
 pub(super) const fn task_mac(address: Ipv4Addr) -> Mac {
     let [a, b, c, d] = address.octets();
     [0x02, 0x42, a, b, c, d]
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_is_never_a_clouds_own() {
+    fn gateway_avoids_the_cloud_metadata_block() {
         for n in 0..5_000 {
             let octets = Names::new(Path::new(&format!("/r/{n}"))).gateway.octets();
             assert!(!matches!(octets[2], 0 | 255 | CLOUD_BLOCK), "{octets:?}");

@@ -1,7 +1,7 @@
-//! Network namespaces that outlive every process: pinned by a bind mount on a file.
+//! Persistent network namespaces, pinned by a bind mount on a file.
 //!
-//! A namespace is made and configured on a helper thread, which takes it down with itself, so no
-//! thread of the caller ever changes its own. Making and removing are idempotent.
+//! A short-lived helper thread creates and configures each namespace, so the caller's threads never
+//! switch namespace. Creation and removal are idempotent.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -18,10 +18,10 @@ use crate::host::failpoint::{self, Point};
 /// File system type of a namespace's file (`linux/magic.h` `NSFS_MAGIC`).
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
 
-/// Mounts that may lie on one pin before its removal gives up.
+/// Maximum number of stacked mounts that `unpin` removes.
 const PIN_MOUNTS_MAX: usize = 16;
 
-/// What may go wrong with a namespace.
+/// A failed namespace operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {path}", path = .path.display())]
 pub struct NetnsError {
@@ -35,11 +35,8 @@ fn failed(doing: &'static str, path: &Path, source: impl Into<io::Error>) -> Net
     NetnsError { doing, path: path.to_owned(), source: source.into() }
 }
 
-/// Moves the calling thread into the namespace pinned at `path`, which is made and pinned if it
-/// is not there. Only for a thread that ends soon.
-///
-/// # Errors
-/// What the kernel says.
+/// Moves the calling thread into the namespace pinned at `path`, creating and pinning it if
+/// necessary. Call only from a short-lived thread.
 pub fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
     if let Some(file) = open_pinned(path)? {
         setns(&file, CloneFlags::CLONE_NEWNET)
@@ -50,10 +47,8 @@ pub fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
     open_pinned(path)?.ok_or_else(|| failed("pin the network namespace", path, Errno::ENOENT))
 }
 
-/// Takes the pin away; false if there was none. The namespace ends with its last process.
-///
-/// # Errors
-/// What the kernel says.
+/// Removes the pin. Returns false if there was none. The namespace is destroyed when its last
+/// process exits.
 pub fn unpin(path: &Path) -> Result<bool, NetnsError> {
     for _ in 0..PIN_MOUNTS_MAX {
         match umount2(path, MntFlags::MNT_DETACH) {
@@ -71,7 +66,7 @@ pub fn unpin(path: &Path) -> Result<bool, NetnsError> {
     }
 }
 
-/// The namespace's file, if `path` is a pin with a namespace on it.
+/// Opens `path` if a namespace is mounted on it.
 fn open_pinned(path: &Path) -> Result<Option<File>, NetnsError> {
     let file = match File::open(path) {
         Ok(file) => file,

@@ -1,4 +1,4 @@
-//! Runs `nft`: one transaction on its standard input, nothing else.
+//! Runs the `nft` program, passing each transaction on stdin.
 //!
 //! The child inherits the calling thread's network namespace, and changes that namespace's rules.
 
@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use crate::host::child::{self, ChildError};
 
-/// How long one transaction may take: others wait for the table meanwhile. The first one has the kernel
-/// load its modules, which takes a small board a while.
+/// Timeout for one transaction, which blocks other table changes. The first one loads kernel
+/// modules, which is slow on small boards.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Where `nft` is looked for after the directories of `PATH`, which a daemon may lack.
+/// Directories searched for `nft` after `PATH`, which may be unset for a daemon.
 const DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
 
-/// What may go wrong with `nft`.
+/// An error running `nft`.
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
     /// The program is not installed.
@@ -25,18 +25,14 @@ pub enum NftError {
     /// The program cannot be run.
     #[error("cannot run {path}", path = .path.display())]
     Run {
-        /// The program.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The program stood still.
+    /// The program timed out and was killed.
     #[error("nft did not {doing} within {} s and was killed", .limit.as_secs())]
     Late {
-        /// What was to be done.
         doing: String,
-        /// How long it was waited for.
         limit: Duration,
     },
     /// The kernel lacks what the table needs.
@@ -45,7 +41,7 @@ pub enum NftError {
          nf_tables, nft_ct, nft_masq, nft_nat, nft_chain_nat, nft_socket and nft_tproxy)"
     )]
     Kernel {
-        /// The first line of what nft said.
+        /// The first line of nft's stderr.
         said: String,
     },
     /// The table is gone: another program has flushed the rules.
@@ -54,9 +50,8 @@ pub enum NftError {
     /// nft refused the transaction.
     #[error("nft refused to {doing}: {said}")]
     Refused {
-        /// What was to be done.
         doing: String,
-        /// What nft said.
+        /// The first line of nft's stderr.
         said: String,
     },
 }
@@ -80,7 +75,7 @@ impl Nft {
             .ok_or(NftError::Missing)
     }
 
-    /// Runs one transaction: all of it or nothing.
+    /// Applies one transaction atomically.
     pub(super) fn apply(&self, doing: &str, transaction: &str) -> Result<(), NftError> {
         if transaction.is_empty() {
             return Ok(());
@@ -92,7 +87,8 @@ impl Nft {
         Err(refusal(doing, transaction, &String::from_utf8_lossy(&output.stderr)))
     }
 
-    /// What `nft list …` prints, with handles; empty when what was asked for is not there.
+    /// Returns the output of `nft list …` with handles, or an empty string if the object does not
+    /// exist.
     pub(super) fn list(&self, what: &[&str]) -> Result<String, NftError> {
         let output = self.output("list the rules", &[&["-a", "list"], what].concat(), "")?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -108,7 +104,7 @@ impl Nft {
     }
 }
 
-/// Puts nft's words into a case that the caller can act on.
+/// Classifies nft's error output.
 fn refusal(doing: &str, transaction: &str, said: &str) -> NftError {
     let first = said.lines().find(|line| !line.trim().is_empty()).unwrap_or("nothing").to_owned();
     let whole = transaction.contains("chain postrouting");
@@ -116,7 +112,8 @@ fn refusal(doing: &str, transaction: &str, said: &str) -> NftError {
         return NftError::Kernel { said: first };
     }
     if said.contains("No such file or directory") {
-        // In a whole table only a missing expression or chain type can be meant.
+        // When the whole table is being created, this can only mean a missing expression or chain
+        // type.
         return if whole { NftError::Kernel { said: first } } else { NftError::TableGone };
     }
     NftError::Refused { doing: doing.to_owned(), said: first }
@@ -127,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_stands_still_is_not_waited_for() {
+    fn hung_nft_is_killed() {
         let path = child::program_that_stands_still("nft");
         let nft = Nft { path: path.clone(), limit: Duration::from_millis(200) };
         let err = nft.apply("let a task through", "x").unwrap_err();
@@ -136,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nft_says_gets_a_name() {
+    fn nft_errors_are_classified() {
         let gone = "/dev/stdin:1:1-9: Error: Could not process rule: No such file or directory";
         assert!(matches!(refusal("add", "add element …", gone), NftError::TableGone));
         assert!(matches!(refusal("make", "chain postrouting", gone), NftError::Kernel { .. }));

@@ -1,4 +1,5 @@
-//! What this machine reaches without the cluster: no network of the cluster may be laid over it.
+//! Finds the networks that the host reaches outside the cluster. Cluster networks must not overlap
+//! them.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,15 +10,14 @@ use crate::host::netlink::{RouteKind, Socket};
 use crate::model::network::{Subnet, WIDE_PREFIX_MAX};
 use crate::model::node::ROUTES_MAX;
 
-/// Larger blocks are another way to say "everything": half of all addresses through a VPN.
+/// Shorter prefixes are effectively default routes, such as a VPN's route for half the address
+/// space.
 const PREFIX_MIN: u8 = 8;
 
-/// The IPv4 networks that this machine has routes to, other than those of daemons like this one, and
-/// its name servers: on a LAN in 10/8 these are often behind the router. In order, none within
-/// another but for wide ones, at most [`ROUTES_MAX`], the largest first to be kept.
-///
-/// # Errors
-/// When routes cannot be listed.
+/// Returns the IPv4 networks that the host has routes to, excluding skep's own, plus its name
+/// servers, which on a 10/8 LAN are often behind the router. The result is sorted. Nested blocks
+/// are dropped unless the enclosing block is wide (see `WIDE_PREFIX_MAX`). At most [`ROUTES_MAX`]
+/// are returned, preferring the largest.
 pub fn reached() -> Result<Vec<Subnet>> {
     let routes = Socket::open().and_then(|mut socket| socket.routes()).map_err(NetError::Host)?;
     let routes = routes.iter().filter(|route| {
@@ -38,8 +38,8 @@ pub fn reached() -> Result<Vec<Subnet>> {
 }
 
 impl Net {
-    /// What this machine reaches by itself and its tasks do not, because one of their networks has the same
-    /// addresses: the machine was somewhere else when that was made.
+    /// Warns about host networks that tasks cannot reach because a swarm network overlaps them.
+    /// This happens if the host moved after that network was created.
     pub(super) fn hidden(&self) -> Vec<String> {
         let routes = Socket::open().and_then(|mut socket| socket.routes()).unwrap_or_default();
         let reached = reached().unwrap_or_default();
@@ -72,7 +72,7 @@ fn merged(blocks: impl Iterator<Item = Subnet>) -> Vec<Subnet> {
     kept
 }
 
-/// No network can be there anyway.
+/// Whether the address is in a range that no cluster network can use.
 const fn is_own(address: Ipv4Addr) -> bool {
     address.is_loopback() || address.is_link_local() || address.is_multicast()
 }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_told_once_and_in_order() {
+    fn blocks_are_deduplicated_and_sorted() {
         let block = |a, b, prefix| Subnet { base: Ipv4Addr::new(a, b, 0, 0), prefix };
         let given = [
             block(192, 168, 24),

@@ -1,21 +1,20 @@
-//! The text of the daemon's one nft table, and of its small changes. Pure.
+//! Renders the daemon's nft table and incremental changes to it. No I/O.
 //!
-//! Every rule names the daemon's own links: what passes between other links of the machine, those
-//! of another daemon included, is left to `forwarding`.
+//! Every rule refers to the daemon's own interfaces. Traffic between other interfaces, including
+//! another daemon's, is handled by `forwarding`.
 //!
-//! A task's packet to a task beside it on the same network goes straight to it, where that is a
-//! network whose tasks reach each other. Behind an internal one nothing else is reached but the
-//! resolver. All else that is
-//! for the cluster's networks, questions to the resolver, and answers to an address that the proxy
-//! has borrowed from a client, goes to the proxy; where that does not listen, as between two of
-//! them, it is dropped and sent again. What it gets is marked: a rule of the routing
-//! ([`Socket::deliver_marked`](crate::host::netlink::Socket::deliver_marked)) delivers it here
-//! whatever its address.
+//! Packets between local tasks on the same network are forwarded directly, if the network allows
+//! task-to-task traffic. Beyond an internal network, its tasks can reach only the resolver. All
+//! other traffic for cluster networks, DNS queries, and replies to a client address that the proxy
+//! has bound transparently go to the proxy. While no proxy is listening, as during a proxy restart,
+//! these packets are dropped and the sender retransmits. Diverted packets are marked, and a routing
+//! rule ([`Socket::deliver_marked`](crate::host::netlink::Socket::deliver_marked)) delivers them
+//! locally regardless of their destination.
 //!
-//! What begins something is only told to the proxy, by log groups: the first packet of a connection
-//! comes back by the loopback link when a task has taken the call, datagrams that nobody has answered
-//! yet and pings are whole in what is told. So none of it comes in by a task's link, where the firewall
-//! of a machine that takes nothing new would drop it; what has been answered such a firewall lets in.
+//! Packets that start a flow reach the proxy only through nflog groups. A SYN is re-injected over
+//! loopback once a task has accepted the connection. Pings and datagrams of unanswered UDP flows
+//! are logged in full. No new flow therefore arrives on a task's interface, where a host firewall
+//! that rejects new connections would drop it. Such a firewall accepts established flows.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -25,16 +24,16 @@ use super::names::Names;
 use crate::model::hop::MESH_PORT;
 use crate::model::network::{Reach, Subnet};
 
-/// All that the table depends on.
+/// The input for rendering the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetState {
-    /// Which source address may come from which link.
+    /// Allowed pairs of interface and source address.
     pub sources: BTreeSet<(String, Ipv4Addr)>,
-    /// Networks that have a task here, and whom it reaches by them.
+    /// Networks with a local task, and their isolation modes.
     pub networks: BTreeSet<(Subnet, Reach)>,
 }
 
-/// Elements that one task needs, or needs no longer.
+/// Set elements to add or remove for one task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Elements {
     /// As in [`NetState::sources`].
@@ -43,7 +42,7 @@ pub struct Elements {
     pub networks: BTreeSet<(Subnet, Reach)>,
 }
 
-/// The whole table as one transaction that replaces what is there.
+/// Renders a transaction that replaces the whole table.
 #[must_use]
 pub fn render(names: &Names, state: &NetState) -> String {
     let Names { table, link_prefix: own, gateway, mark, calls, datagrams, .. } = names;
@@ -108,7 +107,7 @@ table inet {table} {{
     )
 }
 
-/// The sets, with what is in them.
+/// Renders the sets with their elements.
 fn sets(state: &NetState) -> String {
     const ADDRESSES: &str = "type ipv4_addr";
     const BLOCKS: &str = "type ipv4_addr\n\t\tflags interval";
@@ -126,20 +125,20 @@ fn sets(state: &NetState) -> String {
     all.map(set).concat()
 }
 
-/// A transaction that adds the elements; those that are there already stay.
+/// Renders an idempotent transaction that adds the elements.
 #[must_use]
 pub fn render_add(names: &Names, elements: &Elements) -> String {
     lines(names, "add", elements)
 }
 
-/// A transaction that removes the elements; those that are not there are no error.
+/// Renders an idempotent transaction that removes the elements.
 #[must_use]
 pub fn render_remove(names: &Names, elements: &Elements) -> String {
-    // `destroy element` would say this in one line, but needs Linux 6.3 and nft 1.0.7.
+    // `destroy element` would do this in one step, but needs Linux 6.3 and nft 1.0.7.
     lines(names, "add", elements) + &lines(names, "delete", elements)
 }
 
-/// A transaction that removes the table, also where there is none.
+/// Renders an idempotent transaction that removes the table.
 #[must_use]
 pub fn render_teardown(names: &Names) -> String {
     let table = &names.table;
@@ -225,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn the_empty_table() {
+    fn renders_empty_table() {
         let text = render(&names(), &NetState::default());
         assert!(!text.contains("elements"), "{text}");
     }
 
     #[test]
-    fn the_whole_table() {
+    fn renders_full_table() {
         let Elements { sources, mut networks } = one();
         networks.extend([(subnet(2, 24), Reach::Apart), (subnet(3, 24), Reach::Internal)]);
         let state = NetState { sources, networks };
@@ -239,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_change_for_one_task() {
+    fn renders_add_and_remove_for_one_task() {
         expect![[r#"
             add element inet skep sources { "skabcd000000001" . 10.210.1.2 }
             add element inet skep tasks { 10.210.1.2 }

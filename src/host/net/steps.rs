@@ -1,6 +1,7 @@
-//! The steps that run on the helper thread: namespace, veth, both ends, routes.
+//! The steps of task network setup: namespace, veth pair, interface configuration and routes.
 //!
-//! The thread has a socket of the host's namespace, then moves into the task's and opens another.
+//! The helper thread receives a netlink socket in the host's namespace, then enters the task's
+//! namespace and opens a second one.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -13,7 +14,7 @@ use crate::host::netlink::{Link, NetlinkError, Route, RouteKind, Socket, VethPai
 /// Name of the task's end of the veth.
 const TASK_LINK: &str = "eth0";
 
-/// What a task's set-up needs to know.
+/// Parameters for setting up one task.
 pub(super) struct Setup<'a> {
     pub(super) task: &'a TaskNet,
     pub(super) endpoint: &'a TaskEndpoint,
@@ -21,7 +22,7 @@ pub(super) struct Setup<'a> {
     pub(super) last: Step,
 }
 
-/// Largest packet that the links of the default routes take.
+/// The smallest MTU among the interfaces that have a default route.
 pub(super) fn uplink_mtu(host: &mut Socket) -> std::result::Result<u32, NetlinkError> {
     let links = host.links()?;
     let routes = host.routes()?;
@@ -31,8 +32,8 @@ pub(super) fn uplink_mtu(host: &mut Socket) -> std::result::Result<u32, NetlinkE
 }
 
 impl Setup<'_> {
-    /// The steps in the task's namespace, where the thread stays: it must end. `host` is a socket
-    /// of the host's.
+    /// Runs the steps inside the task's namespace. The thread stays in that namespace, so it must
+    /// exit afterwards. `host` is a socket in the host's namespace.
     pub(super) fn run_inside(&self, mut host: Socket) -> Result<()> {
         let task = self.task.task;
         let netns = netns::enter_or_create(&self.endpoint.netns)
@@ -47,7 +48,7 @@ impl Setup<'_> {
         if self.last < Step::Configured {
             return Ok(());
         }
-        // The namespace's own settings are those of the thread that is in it.
+        // Network sysctls apply to the calling thread's namespace.
         configure_namespace().map_err(NetError::Sysctl)?;
         self.configure_inside(&mut inner, &link)?;
         failpoint::hit(Point::NetInside);
@@ -71,8 +72,8 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Makes the veth, unless it is there; a half that lost its other end is made again. Gives the
-    /// task's end.
+    /// Creates the veth pair unless it exists, and recreates it if the two ends do not match.
+    /// Returns the task end.
     fn link(&self, host: &mut Socket, inner: &mut Socket, netns: BorrowedFd<'_>) -> Result<Link> {
         let task = self.task.task;
         let name = &self.endpoint.link;
@@ -103,8 +104,8 @@ impl Setup<'_> {
         self.tried(inner.link(TASK_LINK)).and_then(|link| self.must(TASK_LINK, link))
     }
 
-    /// The task's end: addresses, the way to the gateway, and one route for each network so that a
-    /// packet has the source of the network it goes to.
+    /// Configures the task end: addresses, the gateway route, and one route per network so that
+    /// packets use the source address of the destination network.
     fn configure_inside(&self, inner: &mut Socket, link: &Link) -> Result<()> {
         sysctl::set_if_known(&format!("ipv6/conf/{TASK_LINK}/disable_ipv6"), "1")
             .map_err(NetError::Sysctl)?;
@@ -126,7 +127,8 @@ impl Setup<'_> {
             protocol: ROUTE_PROTOCOL,
         };
         let first = self.task.addresses[0].address;
-        // The resolver there knows a task by its addresses on users' networks, which come last.
+        // The resolver identifies a task by its addresses on user-defined networks, which come
+        // last.
         let last = self.task.addresses.last().map_or(first, |last| last.address);
         self.tried(inner.add_route(&route(gateway, 32, RouteKind::Link, last)))?;
         let by_gateway = RouteKind::Gateway(gateway);
@@ -141,10 +143,10 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// The host's end. No IPv6, not even a link-local address. The table knows the sources exactly, so
-    /// the kernel's own filter may pass all of them: with `src_valid_mark` it asks for the way back by
-    /// the packet's mark, which leads to this host. 0 would leave the strict filter to the setting of
-    /// all links.
+    /// Configures the host end, with IPv6 fully disabled. The nft table already validates source
+    /// addresses, so the reverse path filter is set to loose. With `src_valid_mark` the kernel does
+    /// the reverse lookup by the packet's mark, which resolves to this host. A value of 0 would let
+    /// `conf/all` enable strict filtering.
     fn configure_outside(&self, host: &mut Socket, link: &Link) -> Result<()> {
         let task = self.task.task;
         self.tried(host.set_alias(link, &task.to_string()))?;
@@ -165,7 +167,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// The host's routes to the addresses.
+    /// Adds host routes to the task's addresses.
     fn route(&self, host: &mut Socket, link: &Link) -> Result<()> {
         let task = self.task.task;
         for address in self.task.addresses.iter().map(|a| a.address) {
@@ -200,7 +202,7 @@ impl Setup<'_> {
     }
 }
 
-/// Docker's defaults for a container's own namespace: ports below 1024 and ping for everybody.
+/// Applies Docker's container defaults: unprivileged ports below 1024 and unprivileged ping.
 fn configure_namespace() -> std::result::Result<(), sysctl::SysctlError> {
     sysctl::set_if_known("ipv4/ip_unprivileged_port_start", "0")?;
     sysctl::set_if_known("ipv4/ping_group_range", "0\t2147483647")

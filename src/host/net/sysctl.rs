@@ -13,7 +13,7 @@ pub struct SysctlError {
     source: io::Error,
 }
 
-/// Reads a setting, without its line end.
+/// Reads a setting and trims whitespace.
 pub(super) fn read(name: &str) -> Result<String, SysctlError> {
     let path = Path::new("/proc/sys/net").join(name);
     match fs::read_to_string(&path) {
@@ -22,7 +22,8 @@ pub(super) fn read(name: &str) -> Result<String, SysctlError> {
     }
 }
 
-/// Writes a setting unless it has this value already, which also works where it is read-only.
+/// Writes a setting unless it already has this value, so that a correct read-only setting is
+/// accepted.
 pub(super) fn set(name: &str, value: &str) -> Result<(), SysctlError> {
     if read(name)? == value {
         return Ok(());
@@ -31,7 +32,7 @@ pub(super) fn set(name: &str, value: &str) -> Result<(), SysctlError> {
     fs::write(&path, value).map_err(|source| SysctlError { doing: "write", path, source })
 }
 
-/// Like [`set`], but a kernel without this setting is as good: used for IPv6.
+/// Like [`set`], but succeeds if the kernel lacks the setting. Used for IPv6.
 pub(super) fn set_if_known(name: &str, value: &str) -> Result<(), SysctlError> {
     match set(name, value) {
         Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,5 +1,5 @@
-//! The table and what belongs to it: what one task adds and takes away, and the guard routes. The
-//! kernel's links and routes are the memory from which the whole table can be made again.
+//! Maintains the nft table and the guard routes, which are `unreachable` routes that cover each
+//! cluster subnet. The whole table can be rebuilt from the kernel's interfaces and routes.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -15,14 +15,14 @@ use crate::host::netlink::{Link, NftEvents, Route, RouteKind, Socket};
 use crate::model::network::{Reach, Subnet};
 
 impl Net {
-    /// Lets a task through the table.
+    /// Adds a task's guard routes and table elements.
     pub(super) fn let_through(&self, task: &TaskNet, link: &str) -> Result<()> {
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mut table = self.lock();
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
         for address in &task.addresses {
-            // What is sent to an address of the network that no task has must not leave by the
-            // default route.
+            // Packets to unassigned addresses in the subnet must not leave through the default
+            // route.
             let guard = self.guard(address.subnet, address.reach);
             socket
                 .add_route(&guard)
@@ -44,12 +44,10 @@ impl Net {
         }
     }
 
-    /// Starts a thread that puts the table back whenever another program flushes it, as a restart of
-    /// nftables.service does: until then tasks would be neither kept apart nor masked. It also lets
-    /// their packets through again where a firewall is started. The thread ends with the process.
-    ///
-    /// # Errors
-    /// When the kernel gives no socket, or no thread.
+    /// Spawns a thread that restores the table whenever another program flushes it, as a restart of
+    /// nftables.service does. Without the table, tasks are neither isolated nor masqueraded. The
+    /// thread also re-adds the forwarding rules when a firewall starts. It runs until the process
+    /// exits.
     pub fn keep_table(self: &Arc<Self>) -> Result<()> {
         let events = NftEvents::open().map_err(NetError::Host)?;
         let net = Arc::clone(self);
@@ -75,7 +73,8 @@ impl Net {
         thread.map(|_| ()).map_err(NetError::Watch)
     }
 
-    /// Takes a link's sources out of the table, and the networks that no other link is on.
+    /// Removes an interface's sources from the table, along with networks that no other interface
+    /// uses.
     pub(super) fn shut_out(&self, socket: &mut Socket, _held: &Table, link: &Link) -> Result<()> {
         let routes = socket.routes().map_err(NetError::Host)?;
         let unused = self.unused_guards(socket, &routes, Some(link.index))?;
@@ -91,7 +90,7 @@ impl Net {
         delete_all(socket, unused)
     }
 
-    /// Clears what a link left that is gone by itself: its namespace has ended.
+    /// Cleans up after an interface that disappeared with its namespace.
     pub(super) fn sweep(&self, socket: &mut Socket) -> Result<()> {
         let mut table = self.lock();
         let routes = socket.routes().map_err(NetError::Host)?;
@@ -100,7 +99,7 @@ impl Net {
         self.replace_table(socket, &mut table)
     }
 
-    /// The guard routes of networks on which no task of this daemon is, save those of `leaving`.
+    /// The guard routes of networks that have no local task, ignoring the interface `leaving`.
     fn unused_guards<'a>(
         &self,
         socket: &mut Socket,
@@ -116,7 +115,7 @@ impl Net {
         Ok(routes.iter().filter(|r| self.is_guard(r) && !used(r)).collect())
     }
 
-    /// Replaces the table by one made from the kernel's links and routes.
+    /// Rebuilds the table from the kernel's interfaces and routes.
     pub(super) fn replace_table(&self, socket: &mut Socket, table: &mut Table) -> Result<()> {
         let mut state = NetState::default();
         let links = self.own_links(socket)?;
@@ -136,14 +135,15 @@ impl Net {
         Ok(())
     }
 
-    /// The links that are this daemon's: by their name, and not labelled as something else's.
+    /// Lists this daemon's interfaces, identified by name and alias.
     pub(super) fn own_links(&self, socket: &mut Socket) -> Result<Vec<Link>> {
         let mut links = socket.links().map_err(NetError::Host)?;
         links.retain(|link| self.is_own(link));
         Ok(links)
     }
 
-    /// Whether the link is this daemon's. One without a label is: a crash came before it.
+    /// Whether the interface belongs to this daemon. A missing alias counts as a match, since a
+    /// crash can occur before it is set.
     pub(super) fn is_own(&self, link: &Link) -> bool {
         let label = link.alias.as_deref().map(str::parse::<TaskId>);
         self.names.owns(&link.name)
@@ -174,7 +174,7 @@ impl Net {
     }
 }
 
-/// Those of the warnings that were not there last time; firewalls change often.
+/// Returns the warnings that are new since the last call, because firewall rules change often.
 fn news(last: &mut Vec<String>, now: Vec<String>) -> Vec<String> {
     let news = now.iter().filter(|it| !last.contains(it)).cloned().collect();
     *last = now;
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_is_told_again_only_after_it_was_gone() {
+    fn warning_repeats_only_after_it_cleared() {
         let mut last = Vec::new();
         let mut told = |now: &[&str]| {
             news(&mut last, now.iter().map(|it| (*it).to_owned()).collect()).join(" ")

@@ -1,7 +1,8 @@
-//! Tries on this kernel what the network of tasks needs: a veth link, and the daemon's own table.
+//! Probes the kernel for the features that task networking needs: veth pairs and the daemon's nft
+//! table.
 //!
-//! All of it is made in a network namespace that ends with the thread that makes it, so nothing else
-//! on the machine sees it. The kernel may load modules for it, which it would for the daemon, too.
+//! The probes run in a temporary network namespace and are invisible to the rest of the host. They
+//! may load the same kernel modules as the daemon would.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -19,7 +20,7 @@ use crate::host::netlink::{Socket, VethPair};
 use crate::model::network::{Reach, Subnet};
 use crate::model::service::Protocol;
 
-/// What was tried.
+/// The probe results.
 #[derive(Debug)]
 pub struct Trial {
     /// A veth link.
@@ -30,10 +31,10 @@ pub struct Trial {
     pub redirection: std::result::Result<(), NftError>,
 }
 
-/// Tries it for a daemon with this data root. Needs root.
+/// Runs the probes for a daemon with this data root. Requires root.
 ///
 /// # Errors
-/// When there is no namespace to try it in.
+/// The temporary namespace cannot be created.
 pub fn try_out(data_root: &Path) -> io::Result<Trial> {
     let names = Names::new(data_root);
     let nft = Nft::find();

@@ -1,8 +1,8 @@
-//! Delivers marked packets to this host whatever their address: a rule that sends the mark to a
-//! table of its own, and the one route in there. Verbs on [`Socket`].
+//! [`Socket`] methods that deliver marked packets locally regardless of their destination, using an
+//! fwmark rule and a dedicated table with one local route.
 //!
-//! Both say that the kernel made them. Programs that manage a host's routing (systemd-networkd) take
-//! away what they have not made themselves, but not that.
+//! Both are tagged `RTPROT_KERNEL`, because network managers such as systemd-networkd remove other
+//! foreign rules and routes.
 
 use nix::libc::{
     RT_SCOPE_HOST, RT_TABLE_UNSPEC, RTA_OIF, RTA_TABLE, RTM_DELROUTE, RTM_DELRULE, RTM_NEWROUTE,
@@ -13,24 +13,21 @@ use super::message::Request;
 use super::route::INET;
 use super::{CREATE, EXCLUSIVE, Result, Socket};
 
-/// Attributes of a rule (`FRA_*`), and what it does (`FR_ACT_TO_TBL`).
+/// Rule attributes (`FRA_*`) and the rule action (`FR_ACT_TO_TBL`).
 const RULE_PRIORITY: u16 = 6;
 const RULE_MARK: u16 = 10;
 const RULE_TABLE: u16 = 15;
 const RULE_PROTOCOL: u16 = 21;
 const TO_TABLE: u8 = 1;
 
-/// Before the rules of other programs, which may judge marks by some of their bits.
+/// Precedes other programs' rules, which may match marks with a bit mask.
 const PRIORITY: u32 = 83;
 
-/// The loopback link has this number in every namespace.
+/// The loopback interface has this index in every namespace.
 const LOOPBACK: u32 = 1;
 
 impl Socket {
-    /// Delivers packets with this mark here; nothing happens if that is so.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Delivers packets with this mark locally. Idempotent.
     pub fn deliver_marked(&mut self, mark: u32) -> Result<()> {
         let route = route(RTM_NEWROUTE, mark);
         let rule = rule(RTM_NEWRULE, mark);
@@ -43,10 +40,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Undoes [`Self::deliver_marked`], also where it was not done.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Undoes [`Self::deliver_marked`]. Idempotent.
     pub fn deliver_no_more(&mut self, mark: u32) -> Result<()> {
         let rule = rule(RTM_DELRULE, mark);
         let route = route(RTM_DELROUTE, mark);
@@ -60,7 +54,7 @@ impl Socket {
     }
 }
 
-/// In the form of `fib_rule_hdr`.
+/// Builds a `fib_rule_hdr` request.
 fn rule(message: u16, mark: u32) -> Request {
     Request::new(message, &[INET, 0, 0, 0, RT_TABLE_UNSPEC, 0, 0, TO_TABLE, 0, 0, 0, 0])
         .with_u32(RULE_PRIORITY, PRIORITY)
@@ -69,7 +63,7 @@ fn rule(message: u16, mark: u32) -> Request {
         .with(RULE_PROTOCOL, &[RTPROT_KERNEL])
 }
 
-/// In the form of `rtmsg`.
+/// Builds an `rtmsg` request.
 fn route(message: u16, table: u32) -> Request {
     let fixed =
         [INET, 0, 0, 0, RT_TABLE_UNSPEC, RTPROT_KERNEL, RT_SCOPE_HOST, RTN_LOCAL, 0, 0, 0, 0];

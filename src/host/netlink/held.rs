@@ -1,5 +1,5 @@
-//! Hears packets that an nft rule writes to a log group (nfnetlink_log): the beginning of each, as
-//! it came. What the rule does with the packet itself is its own matter.
+//! Receives the packets that an nft rule sends to a log group (nfnetlink_log). This does not affect
+//! the rule's verdict.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -30,19 +30,19 @@ const COPY_PACKET: u8 = 2;
 /// Length of the headers of netlink and nfnetlink.
 const HEADERS_LEN: usize = 16 + 4;
 
-/// Room for packets that are not read at once; what comes beyond is lost.
+/// Socket receive buffer size. Packets that overflow it are lost.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// The most that the kernel tells of a packet.
+/// Maximum number of bytes that the kernel copies per packet.
 const WHOLE: u32 = 0xffff;
 
-/// Room for one datagram of the kernel: a packet and what is told about it.
+/// Buffer size for one netlink datagram: a packet and its metadata.
 pub const HEARD_BYTES_MAX: usize = 68 * 1024;
 
-/// Listens to a log group; each packet is told at once, as much of it as the rule says.
+/// Binds to a log group. Packets are delivered without batching, truncated to the rule's `snaplen`.
 ///
 /// # Errors
-/// What the kernel says: `EBUSY` where another program has this group.
+/// `EBUSY` if another program has bound the group, or any other kernel error.
 pub fn listen(group: u16) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let netfilter = SockProtocol::NetlinkNetFilter;
@@ -54,7 +54,7 @@ pub fn listen(group: u16) -> nix::Result<OwnedFd> {
         [(COMMAND, vec![BIND]), (MODE, mode), (AT_ONCE, 1u32.to_be_bytes().to_vec())]
     {
         send(fd.as_raw_fd(), &request(group, kind, &value), MsgFlags::empty())?;
-        // The kernel has answered when the call returns.
+        // The ACK is already queued when `send` returns.
         let mut answer = [0; 128];
         let count = recv(fd.as_raw_fd(), &mut answer, MsgFlags::empty())?;
         let code = answer[..count].get(16..20).and_then(|code| code.first_chunk::<4>());
@@ -67,7 +67,7 @@ pub fn listen(group: u16) -> nix::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// The packets in what was read from such a socket.
+/// Extracts the packets from a datagram read from the log socket.
 pub fn packets(datagram: &[u8]) -> impl Iterator<Item = &[u8]> {
     messages(datagram).filter_map(|message| {
         let kind = message.get(4..6)?;
@@ -85,7 +85,7 @@ fn request(group: u16, kind: u16, value: &[u8]) -> Vec<u8> {
     message.extend(CONFIG.to_ne_bytes());
     message.extend(ANSWERED_REQUEST.to_ne_bytes());
     message.extend([0; 8]);
-    // The family means nothing here; the group does.
+    // The address family is irrelevant here.
     message.extend([0, 0]);
     message.extend(group.to_be_bytes());
     message.extend(u16::try_from(4 + value.len()).unwrap_or(0).to_ne_bytes());

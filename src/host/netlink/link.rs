@@ -1,4 +1,4 @@
-//! Links: veth pairs, names, flags. Verbs on [`Socket`].
+//! [`Socket`] methods for network interfaces: veth pairs, aliases and flags.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -27,26 +27,21 @@ const VETH_PEER: u16 = 1;
 /// A hardware address.
 pub type Mac = [u8; 6];
 
-/// A link as the kernel shows it.
+/// A network interface as reported by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The kernel's number for it in this namespace.
+    /// Interface index in this namespace.
     pub index: u32,
-    /// Its name.
     pub name: String,
-    /// The text attached to it.
     pub alias: Option<String>,
-    /// The largest packet it takes.
     pub mtu: u32,
-    /// Number of the other end of a veth, in the other end's namespace.
+    /// Index of the veth peer, in the peer's namespace.
     pub peer: Option<u32>,
-    /// Whether it is up.
     pub up: bool,
-    /// Whether it is the loopback.
     pub loopback: bool,
 }
 
-/// A veth pair to be made: the host's end here, the other end in another namespace.
+/// A veth pair to create, with one end in this namespace and the peer in another.
 #[derive(Debug)]
 pub struct VethPair<'a> {
     /// Name of the end in this namespace.
@@ -57,17 +52,17 @@ pub struct VethPair<'a> {
     pub peer_name: &'a str,
     /// Hardware address of the other end.
     pub peer_mac: Mac,
-    /// Where the other end is born.
+    /// The namespace in which the peer is created.
     pub peer_netns: BorrowedFd<'a>,
-    /// The largest packet, of both ends.
+    /// MTU of both ends.
     pub mtu: u32,
 }
 
 impl Socket {
-    /// Makes a veth pair; refused if the name is taken.
+    /// Creates a veth pair. Fails if the name is taken.
     ///
     /// # Errors
-    /// What the kernel says; `EOPNOTSUPP` where it has no veth.
+    /// `EOPNOTSUPP` if the kernel lacks veth support, or any other kernel error.
     pub fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
         let peer = [
             fixed(0, 0, 0).to_vec(),
@@ -90,9 +85,6 @@ impl Socket {
     }
 
     /// The link of this name, if there is one.
-    ///
-    /// # Errors
-    /// What the kernel says.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>> {
         let request = get_link().with(IFLA_IFNAME, name.as_bytes());
         match self.question(&format!("show the link {name}"), request) {
@@ -103,26 +95,17 @@ impl Socket {
     }
 
     /// All links of this namespace.
-    ///
-    /// # Errors
-    /// What the kernel says.
     pub fn links(&mut self) -> Result<Vec<Link>> {
         let found = self.dump("list the links", get_link())?;
         Ok(found.iter().filter_map(link_of).collect())
     }
 
     /// Brings a link up.
-    ///
-    /// # Errors
-    /// What the kernel says.
     pub fn set_up(&mut self, link: &Link) -> Result<()> {
         self.set_flags(link, UP, "up")
     }
 
-    /// Takes a link down; its routes go with that.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Brings an interface down, which also removes its routes.
     pub fn set_down(&mut self, link: &Link) -> Result<()> {
         self.set_flags(link, 0, "down")
     }
@@ -133,10 +116,7 @@ impl Socket {
         self.change(&doing, request, 0)
     }
 
-    /// Attaches a text to a link.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Sets an interface's alias.
     pub fn set_alias(&mut self, link: &Link, alias: &str) -> Result<()> {
         let request = Request::new(RTM_SETLINK, &fixed(link.index, 0, 0))
             .with(IFLA_IFALIAS, alias.as_bytes());
@@ -144,10 +124,7 @@ impl Socket {
         self.change(&doing, request, 0)
     }
 
-    /// Removes a link, with its other end; false if there was none.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Deletes an interface and its peer. Returns false if it did not exist.
     pub fn delete_link(&mut self, name: &str) -> Result<bool> {
         let request = Request::new(RTM_DELLINK, &fixed(0, 0, 0)).with(IFLA_IFNAME, name.as_bytes());
         let doing = format!("remove the link {name}");
@@ -159,7 +136,7 @@ impl Socket {
     }
 }
 
-/// `ifinfomsg`: of which link, and which of its flags are to be what.
+/// Builds an `ifinfomsg` that sets the bits in `change` to their values in `flags`.
 fn fixed(index: u32, flags: u32, change: u32) -> [u8; FIXED_LEN] {
     let mut fixed = [0; FIXED_LEN];
     fixed[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -168,7 +145,7 @@ fn fixed(index: u32, flags: u32, change: u32) -> [u8; FIXED_LEN] {
     fixed
 }
 
-/// Asks for links without their counters.
+/// Builds an `RTM_GETLINK` request that skips statistics.
 fn get_link() -> Request {
     Request::new(RTM_GETLINK, &fixed(0, 0, 0)).with_u32(IFLA_EXT_MASK, SKIP_STATS)
 }

@@ -1,5 +1,5 @@
-//! The bytes of netlink messages. Numbers are in this machine's order, and each part begins at a multiple
-//! of four.
+//! Netlink message encoding and parsing. Integers use native byte order, and every part is aligned
+//! to four bytes.
 
 /// Length of `nlmsghdr`.
 pub(super) const HEADER_LEN: usize = 16;
@@ -7,12 +7,12 @@ pub(super) const HEADER_LEN: usize = 16;
 /// The upper bits of an attribute's kind are flags (`NLA_TYPE_MASK`).
 const ATTRIBUTE_KIND_MASK: u16 = 0x3fff;
 
-/// What the kernel is asked: a fixed part that depends on the kind, then attributes.
+/// A netlink request: a fixed part that depends on the message type, followed by attributes.
 #[derive(Debug)]
 pub(super) struct Request(Vec<u8>);
 
 impl Request {
-    /// Begins one of this kind (`RTM_*`).
+    /// Starts a request of type `kind` (`RTM_*`).
     pub(super) fn new(kind: u16, fixed: &[u8]) -> Self {
         let mut bytes = vec![0; HEADER_LEN];
         bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
@@ -26,12 +26,12 @@ impl Request {
         self
     }
 
-    /// Adds a number.
+    /// Adds a `u32` attribute.
     pub(super) fn with_u32(self, kind: u16, value: u32) -> Self {
         self.with(kind, &value.to_ne_bytes())
     }
 
-    /// The whole message, to be sent with these flags (`NLM_F_*`).
+    /// Fills in the header with `flags` (`NLM_F_*`) and returns the encoded message.
     pub(super) fn finish(&mut self, flags: u16, sequence: u32) -> &[u8] {
         let length = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
         self.0[..4].copy_from_slice(&length.to_ne_bytes());
@@ -41,7 +41,7 @@ impl Request {
     }
 }
 
-/// An attribute as it is sent; its value may be attributes again.
+/// Encodes an attribute. The value may contain nested attributes.
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
     let mut bytes = [length.to_ne_bytes(), kind.to_ne_bytes()].concat();
@@ -53,18 +53,18 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 /// A message from the kernel.
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// What it is (`RTM_*`, `NLMSG_*`).
+    /// Message type (`RTM_*`, `NLMSG_*`).
     pub(super) kind: u16,
     /// `NLM_F_*`.
     pub(super) flags: u16,
-    /// That of the request.
+    /// The request's sequence number.
     pub(super) sequence: u32,
-    /// All behind the header.
+    /// The payload after the header.
     pub(super) body: Vec<u8>,
 }
 
 impl Answer {
-    /// Reads one of [`messages`].
+    /// Parses one item from [`messages`].
     pub(super) fn new(message: &[u8]) -> Option<Self> {
         let (header, body) = message.split_first_chunk::<HEADER_LEN>()?;
         Some(Self {
@@ -76,7 +76,7 @@ impl Answer {
     }
 }
 
-/// Splits a datagram into its messages; what is cut short is left out.
+/// Splits a datagram into messages, dropping a truncated one.
 pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let head = bytes.first_chunk::<4>()?;
@@ -90,7 +90,7 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Kind and value of each attribute; ends at the first that is cut short.
+/// Iterates over the type and value of each attribute. Stops at a truncated one.
 pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let head = bytes.first_chunk::<4>()?;
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_datagram_ends_the_iteration() {
+    fn truncated_datagram_ends_the_iteration() {
         let mut bytes = vec![0u8; 16];
         bytes[..4].copy_from_slice(&16u32.to_ne_bytes());
         let whole = bytes.clone();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_reads_back_with_attributes_of_any_length() {
+    fn request_round_trips_with_attributes_of_any_length() {
         let inner = [attribute(7, b"abc"), attribute(8, b"")].concat();
         let mut request = Request::new(16, &[1; 8]).with(3, &inner).with_u32(4, 5);
         let bytes = request.finish(0x305, 77);

@@ -1,8 +1,8 @@
 //! Routing netlink over one blocking socket: links, addresses, routes, neighbours.
 //!
-//! A socket belongs to the network namespace of the thread that opened it and stays there when the
-//! thread moves on. It is not a cache: every question goes to the kernel. One socket serves one
-//! thread at a time; opening one costs a few microseconds, so nobody shares.
+//! A socket stays in the network namespace in which it was opened, even if the thread later
+//! switches. Nothing is cached. Opening a socket takes a few microseconds, so threads do not share
+//! them.
 
 mod address_events;
 mod delivery;
@@ -26,10 +26,10 @@ use message::{Answer, HEADER_LEN, Request, attributes, messages};
 pub use nft_events::NftEvents;
 pub use route::{Route, RouteKind};
 
-/// The kernel answers a request at once; a socket that stays silent this long is broken.
+/// Receive timeout. The kernel normally responds immediately.
 const ANSWER_SECS_MAX: i64 = 10;
 
-/// How often a dump is begun again because the table changed while it was read.
+/// Maximum attempts for a dump that concurrent changes interrupt.
 const DUMP_TRIES_MAX: usize = 16;
 
 /// Flags of messages (`NLM_F_*`).
@@ -40,46 +40,38 @@ const CREATE: u16 = 0x400;
 const EXCLUSIVE: u16 = 0x200;
 const REPLACE: u16 = 0x100;
 
-/// `NLM_F_DUMP_INTR`: the dump is not of one moment.
+/// `NLM_F_DUMP_INTR`: the dump is inconsistent.
 const DUMP_INTERRUPTED: u16 = 16;
 
-/// Kinds of messages that end an answer (`NLMSG_*`).
+/// Message types that terminate a response (`NLMSG_*`).
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
 
 /// `NLMSGERR_ATTR_MSG`: the explanation as text.
 const EXPLANATION_ATTR: u16 = 1;
 
-/// What may go wrong between us and the kernel.
+/// A netlink error.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    /// No socket.
     #[error("cannot open a netlink socket")]
     Open(#[source] io::Error),
-    /// The request did not leave.
     #[error("cannot ask the kernel to {doing}")]
     Send {
-        /// What was asked.
         doing: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The answer did not come.
     #[error("no answer from the kernel to: {doing}")]
     Receive {
-        /// What was asked.
         doing: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The kernel said no.
+    /// The kernel rejected the request.
     #[error("cannot {doing}{}", explain(.explanation))]
     Refused {
-        /// What was asked.
         doing: String,
-        /// The kernel's own words, where it has some.
+        /// The extended ACK message, if any.
         explanation: Option<String>,
         /// The error number.
         #[source]
@@ -88,7 +80,7 @@ pub enum NetlinkError {
 }
 
 impl NetlinkError {
-    /// The error number of a refusal.
+    /// The errno, if the kernel rejected the request.
     #[must_use]
     pub fn errno(&self) -> Option<Errno> {
         match self {
@@ -97,7 +89,7 @@ impl NetlinkError {
         }
     }
 
-    /// Whether what was named is not there.
+    /// Whether the object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(
@@ -106,7 +98,7 @@ impl NetlinkError {
         )
     }
 
-    /// Whether it is there already.
+    /// Whether the object already exists.
     #[must_use]
     pub fn is_exists(&self) -> bool {
         self.errno() == Some(Errno::EEXIST)
@@ -128,16 +120,13 @@ pub struct Socket {
 
 impl Socket {
     /// Opens a socket in the calling thread's network namespace.
-    ///
-    /// # Errors
-    /// When the kernel gives no socket.
     pub fn open() -> Result<Self> {
         let mut raw = RawSocket::new(NETLINK_ROUTE).map_err(NetlinkError::Open)?;
         raw.bind_auto().map_err(NetlinkError::Open)?;
         let limit = TimeVal::seconds(ANSWER_SECS_MAX);
         setsockopt(&raw, sockopt::ReceiveTimeout, &limit)
             .map_err(|e| NetlinkError::Open(e.into()))?;
-        // Niceties of newer kernels: filtered dumps and errors with an explanation.
+        // Optional features of newer kernels: filtered dumps and extended ACKs.
         for (what, set) in [
             ("strict checks", raw.set_netlink_get_strict_chk(true)),
             ("short errors", raw.set_cap_ack(true)),
@@ -150,19 +139,19 @@ impl Socket {
         Ok(Self { raw, sequence: 0 })
     }
 
-    /// Asks for a change and waits until the kernel has made it.
+    /// Sends a change request and waits for the ACK.
     fn change(&mut self, doing: &str, mut request: Request, flags: u16) -> Result<()> {
         self.send(doing, &mut request, REQUEST | ACK | flags)?;
         self.answers(doing).map(|_| ())
     }
 
-    /// Asks for one object.
+    /// Requests one object.
     fn question(&mut self, doing: &str, mut request: Request) -> Result<Vec<Answer>> {
         self.send(doing, &mut request, REQUEST | ACK)?;
         self.answers(doing).map(|(found, _)| found)
     }
 
-    /// Asks for a whole table, again when it changed meanwhile.
+    /// Dumps a table, retrying if it changed during the dump.
     fn dump(&mut self, doing: &str, mut request: Request) -> Result<Vec<Answer>> {
         let mut found = Vec::new();
         for _ in 0..DUMP_TRIES_MAX {
@@ -185,7 +174,7 @@ impl Socket {
             .map_err(|source| NetlinkError::Send { doing: doing.to_owned(), source })
     }
 
-    /// Reads until the answer is complete; says whether the kernel marked it as interrupted.
+    /// Reads a complete response. Also returns whether the kernel flagged it as interrupted.
     fn answers(&self, doing: &str) -> Result<(Vec<Answer>, bool)> {
         let mut found = Vec::new();
         let mut interrupted = false;
@@ -209,8 +198,8 @@ impl Socket {
     }
 }
 
-/// What the kernel says to a request as a whole: an error number, zero when all went well, then the
-/// request's header and explanations.
+/// Parses an `NLMSG_ERROR` body: an errno (zero for success), the request's header, then extended
+/// ACK attributes.
 fn judged(doing: &str, body: &[u8]) -> Result<()> {
     let code = body.first_chunk().map_or(-(Errno::EPROTO as i32), |code| i32::from_ne_bytes(*code));
     if code == 0 {
@@ -223,7 +212,7 @@ fn judged(doing: &str, body: &[u8]) -> Result<()> {
     })
 }
 
-/// The kernel's words behind the header of the refused request.
+/// Extracts the extended ACK message that follows the request's header.
 fn explanation(tail: &[u8]) -> Option<String> {
     let (_, value) =
         attributes(tail.get(HEADER_LEN..)?).find(|(kind, _)| *kind == EXPLANATION_ATTR)?;
@@ -236,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_words_are_found_and_rubbish_is_not() {
+    fn parses_extended_ack_and_ignores_garbage() {
         let mut tail = vec![0u8; HEADER_LEN];
         tail.extend_from_slice(&8u16.to_ne_bytes());
         tail.extend_from_slice(&2u16.to_ne_bytes());

@@ -1,7 +1,7 @@
-//! Hears when other programs change the packet rules. Not a client of nf_tables: rules are set by `nft`.
+//! Monitors nftables changes made by other programs. Rules themselves are changed through `nft`.
 //!
-//! The kernel sends one message for each change of any table of the namespace; between changes a
-//! waiting thread costs nothing.
+//! The kernel sends one message for each change to any table in the namespace, so no polling is
+//! needed.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -27,17 +27,14 @@ const HEADERS_LEN: usize = 16 + 4;
 /// `NFTA_TABLE_NAME`, `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 const NAME_ATTR: u16 = 1;
 
-/// A socket that hears changes of the tables in the namespace of the thread that opened it.
+/// A subscription to nftables changes in the namespace of the thread that opened it.
 #[derive(Debug)]
 pub struct NftEvents {
     raw: RawSocket,
 }
 
 impl NftEvents {
-    /// Begins to listen.
-    ///
-    /// # Errors
-    /// When the kernel gives no socket.
+    /// Subscribes to changes.
     pub fn open() -> Result<Self> {
         let mut raw = RawSocket::new(NETLINK_NETFILTER).map_err(NetlinkError::Open)?;
         raw.bind(&SocketAddr::new(0, 0)).map_err(NetlinkError::Open)?;
@@ -45,12 +42,9 @@ impl NftEvents {
         Ok(Self { raw })
     }
 
-    /// Waits until our table of this name is removed, or another one has a chain set or a rule removed;
-    /// or any of this may have happened: the kernel drops messages that are not read in time and says
-    /// so. What followed at once is told with it.
-    ///
-    /// # Errors
-    /// When the socket fails.
+    /// Blocks until the table `own` is removed, or another table has a chain set or a rule removed.
+    /// Also returns if the kernel reports dropped messages. Messages that are already queued are
+    /// coalesced into the same event.
     pub fn wait_changed(&self, own: &str) -> Result<()> {
         loop {
             match self.raw.recv_from_full() {

@@ -1,5 +1,4 @@
-//! Addresses, routes and neighbours of IPv4. Verbs on [`Socket`]; IPv6 has none here because the
-//! tasks' network is IPv4.
+//! [`Socket`] methods for IPv4 addresses, routes and neighbours. Task networks do not use IPv6.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +12,7 @@ use nix::libc::{
 use super::message::{Answer, Request, attributes};
 use super::{CREATE, EXCLUSIVE, Link, Mac, REPLACE, Result, Socket};
 
-/// `AF_INET` as the headers have it.
+/// `AF_INET` as the single byte used in message headers.
 pub(super) const INET: u8 = 2;
 
 /// Length of `rtmsg`.
@@ -35,27 +34,23 @@ pub enum RouteKind {
 /// An IPv4 route of the main table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// Where to; with `prefix` 0 it is the default route.
+    /// Destination. With `prefix` 0 this is the default route.
     pub to: Ipv4Addr,
     /// Length of the prefix of `to`.
     pub prefix: u8,
-    /// What it does.
     pub kind: RouteKind,
-    /// Number of the link it leaves by.
+    /// Index of the output interface.
     pub link: Option<u32>,
-    /// The source address of what starts here.
+    /// Preferred source address for locally generated packets.
     pub source: Option<Ipv4Addr>,
-    /// Among routes to the same place the lowest wins.
+    /// The lowest metric wins among routes to the same destination.
     pub metric: u32,
-    /// Who made it (`RTPROT_*`).
+    /// Origin of the route (`RTPROT_*`).
     pub protocol: u8,
 }
 
 impl Socket {
-    /// Puts an address on a link; nothing happens if it is there.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Adds an address to an interface. Idempotent.
     pub fn add_address(&mut self, link: &Link, address: Ipv4Addr, local: bool) -> Result<()> {
         let scope = if local { RT_SCOPE_LINK } else { RT_SCOPE_UNIVERSE };
         let mut fixed = vec![INET, 32, 0, scope];
@@ -70,10 +65,7 @@ impl Socket {
         }
     }
 
-    /// Makes a route; false if there is one with the same destination and metric, whatever it does.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Adds a route. Returns false if any route with the same destination and metric exists.
     pub fn add_route(&mut self, route: &Route) -> Result<bool> {
         let doing = format!("add the route to {}/{}", route.to, route.prefix);
         let request = request(RTM_NEWROUTE, route);
@@ -85,9 +77,6 @@ impl Socket {
     }
 
     /// Removes a route; false if there was none.
-    ///
-    /// # Errors
-    /// What the kernel says.
     pub fn delete_route(&mut self, route: &Route) -> Result<bool> {
         let doing = format!("remove the route to {}/{}", route.to, route.prefix);
         match self.change(&doing, request(RTM_DELROUTE, route), 0) {
@@ -98,9 +87,6 @@ impl Socket {
     }
 
     /// The IPv4 routes of the main table.
-    ///
-    /// # Errors
-    /// What the kernel says.
     pub fn routes(&mut self) -> Result<Vec<Route>> {
         let mut fixed = [0; FIXED_LEN];
         fixed[0] = INET;
@@ -108,10 +94,7 @@ impl Socket {
         Ok(found.iter().filter_map(route_of).collect())
     }
 
-    /// Fixes the hardware address behind an address of a link.
-    ///
-    /// # Errors
-    /// What the kernel says.
+    /// Sets a permanent neighbour (ARP) entry.
     pub fn set_neighbour(&mut self, link: &Link, address: Ipv4Addr, mac: Mac) -> Result<()> {
         let mut fixed = vec![INET, 0, 0, 0];
         fixed.extend(link.index.to_ne_bytes());
@@ -125,7 +108,7 @@ impl Socket {
     }
 }
 
-/// About this route, in the form of `rtmsg`.
+/// Builds an `rtmsg` request for the route.
 fn request(message: u16, route: &Route) -> Request {
     let (kind, scope) = match route.kind {
         RouteKind::Link => (RTN_UNICAST, RT_SCOPE_LINK),
@@ -173,7 +156,7 @@ fn route_of(answer: &Answer) -> Option<Route> {
         protocol,
     };
     for (kind, value) in attributes(rest) {
-        // All that matter here have four bytes.
+        // All attributes of interest are four bytes long.
         let Some(value) = value.first_chunk::<4>() else { continue };
         let (number, address) = (u32::from_ne_bytes(*value), Ipv4Addr::from(*value));
         match kind {

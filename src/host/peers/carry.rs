@@ -1,17 +1,17 @@
-//! Carries a call that stays open, both ways, until it ends: what an outbox says, what the other end
-//! says, and the pings that tell each end of the other.
+//! Drives a long-lived call in both directions until it closes: sends the outbox, receives messages
+//! and exchanges keep-alive pings.
 //!
-//! | call, end | pings | is silent when |
+//! | call, side | pings | times out after |
 //! |---|---|---|
-//! | `Raft`, caller | after [`RAFT_PING`] without a word | never: the other end says nothing, the kernel tells its end |
-//! | `Raft`, answerer | – | nothing for [`SILENCE_MAX`] |
-//! | `Session`, caller | each [`SESSION_PING`] | no pong for [`SESSION_SILENCE`] |
-//! | `Session`, answerer (the leader) | answers each | no ping for [`SESSION_SILENCE`] |
+//! | `Raft`, client | after [`RAFT_PING`] idle | never: relies on TCP errors |
+//! | `Raft`, server | – | no message for [`SILENCE_MAX`] |
+//! | `Session`, client | every [`SESSION_PING`] | no pong for [`SESSION_SILENCE`] |
+//! | `Session`, server (the leader) | replies to each | no ping for [`SESSION_SILENCE`] |
 //!
-//! TCP acknowledges a ping with its answer, but the answer by a packet of its own, which who asked has to
-//! send. So nodes ask, and the leader, which has a session with each of them, sends the least. A ping's
-//! number is its time, in milliseconds since the call began: its answer says what was heard, and leases
-//! count from that.
+//! TCP piggybacks a ping's ACK on the pong, but the pong's ACK costs the pinging side an extra
+//! packet. Nodes therefore ping, so that the leader, which has a session with every node, sends the
+//! fewest packets. A ping carries its send time in milliseconds since the call started. The pong
+//! echoes it, and leases are measured from that time.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -26,27 +26,28 @@ use super::{SILENCE_MAX, within};
 use crate::host::clock::Clock;
 use crate::model::peer::{Call, End, Message};
 
-/// How often a node pings the leader in its session: three that do not come are evidence that it is
+/// Interval at which a node pings the leader. Three missed pings are evidence that the node is
 /// down.
 pub const SESSION_PING: Duration = Duration::from_millis(400);
 
-/// A session in which nothing is heard for this long is over.
+/// A session is closed if nothing is received for this long.
 pub const SESSION_SILENCE: Duration = Duration::from_millis(1_200);
 
-/// How often a manager that has nothing to say to another tells that it is there.
+/// Keep-alive interval on an idle Raft connection.
 pub const RAFT_PING: Duration = Duration::from_secs(2);
 
-/// A call in which nothing more is said is heard for this long: what the other end has said last is still on
-/// its way, and a socket that is closed with something unread throws away what was said into it.
+/// How long to keep reading after sending has finished. The peer's last messages may still be in
+/// flight, and closing a socket with unread data discards unsent data.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// Frames are put together into one write up to about this size.
+/// Frames are coalesced into writes of about this size.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// Pings that wait for their answer to be written; the answer to the newest tells as much.
+/// Maximum queued pongs. Dropping more is harmless, since a later pong carries the same
+/// information.
 const PONGS_MAX: usize = 4;
 
-/// Something to be written.
+/// The next item to write.
 enum Next {
     Frame(Vec<u8>),
     Ping,
@@ -55,12 +56,9 @@ enum Next {
 }
 
 impl Connection {
-    /// Carries the call until it breaks, or the outbox is gone. `hear` is told every message, pings
-    /// and pongs included: each says that the other end is there. Pings are sent and answered here.
-    /// Who ends it, or cannot say any more, still hears the other end out.
-    ///
-    /// # Errors
-    /// Why the connection is of no use any more.
+    /// Runs the call until the connection fails or the outbox is dropped. `hear` receives every
+    /// message, including pings and pongs, since each proves liveness. Pings are sent and answered
+    /// here. After sending finishes or fails, the peer's remaining messages are still read.
     pub async fn carry(
         self,
         drain: &Drain,
@@ -113,7 +111,8 @@ impl Connection {
     }
 }
 
-/// `asks`: pings want answers; otherwise they only break a silence.
+/// The send loop. If `asks` is set, pings are periodic and expect pongs. Otherwise they are only
+/// sent when idle.
 async fn say(
     sender: &mut Sender,
     drain: &Drain,
@@ -121,7 +120,7 @@ async fn say(
     asks: bool,
     asked: &async_channel::Receiver<u64>,
 ) -> Result<(), ConnectionError> {
-    // The clock that leases count by, too: it goes on while a machine sleeps.
+    // Use the same clock as leases. It keeps running during suspend.
     let clock = Clock::new();
     let began = clock.mono();
     let mut timer = ping.map_or_else(Timer::never, Timer::interval);
@@ -137,7 +136,7 @@ async fn say(
             Next::Ping
         };
         let frame = async { drain.take().await.map_or(Next::End, Next::Frame) };
-        // Signs of life first: a full queue must not look like a dead node.
+        // Pings and pongs have priority, so that a full queue does not look like a dead node.
         match or(or(pong, due), frame).await {
             Next::Pong(number) => sender.queue(&Message::Pong(number))?,
             Next::Ping => {

@@ -1,7 +1,7 @@
-//! An open connection: whole messages both ways, bounded and with an end to every wait.
+//! A framed, bidirectional message connection with size limits and timeouts.
 //!
-//! [`Receiver::receive`] may be dropped while it waits and called again: nothing is lost. A
-//! [`Sender`] that was dropped in the middle of a message has broken the connection.
+//! [`Receiver::receive`] is cancel-safe. Cancelling a [`Sender`] in the middle of a message breaks
+//! the connection.
 
 use std::io;
 use std::net::TcpStream;
@@ -22,36 +22,36 @@ use crate::model::peer::{Call, End, Message, Refusal, limit};
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::{self, HEADER_BYTES, Kind, WireError};
 
-/// TLS over a socket of the loop.
+/// TLS over an async TCP socket.
 pub(super) type Stream = TlsStream<Async<TcpStream>>;
 
-/// Bytes that are asked for at once.
+/// Read size.
 const CHUNK_BYTES: usize = 8 << 10;
 
-/// Of a silence the last part is waited for anew, once the rest is over: a machine that stood still itself finds all
-/// of it over when it wakes, before anybody could say a word.
+/// The last part of a read timeout runs on a separate timer. Otherwise a host that was itself
+/// paused would time out on waking, before the peer could send anything.
 const LAST_PART_MAX: Duration = Duration::from_millis(300);
 
-/// Messages in a row, or reads for one, after which others on the thread have their turn: a node that says
-/// more than is handled would otherwise keep it for itself.
+/// Number of consecutive messages or reads after which the receiver yields, so that a fast peer
+/// cannot starve the thread.
 const TURN: usize = 32;
 
-/// A buffer that grew beyond this is given back after its message.
+/// A buffer that grew beyond this is shrunk after its message.
 const BUFFER_BYTES_KEPT: usize = 64 << 10;
 
-/// Why a connection is of no use any more.
+/// A fatal connection error.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The other end closed it.
     #[error("the other node closed the connection")]
     Closed,
-    /// Nothing came, or nothing was taken, for this long.
+    /// A read or write timed out after this long.
     #[error("the other node was silent for {} s", .0.as_secs())]
     Silent(Duration),
     /// The network or TLS failed.
     #[error("the connection failed")]
     Io(#[source] io::Error),
-    /// A message that is too long, or none.
+    /// A message is too long or malformed.
     #[error("the message cannot be used")]
     Wire(#[from] WireError),
     /// A message that does not belong to the call.
@@ -60,7 +60,7 @@ pub enum ConnectionError {
     /// The other end refused the call.
     #[error(transparent)]
     Refused(Refusal),
-    /// The other node may not say this any more: it was removed, or is no manager.
+    /// The peer is no longer authorised: it was removed or demoted.
     #[error("the other node is not heard any more: {0}")]
     Unheard(Refusal),
 }
@@ -68,46 +68,44 @@ pub enum ConnectionError {
 /// Both halves of a connection.
 #[derive(Debug)]
 pub struct Connection {
-    /// What is said.
     pub sender: Sender,
-    /// What is heard.
     pub receiver: Receiver,
 }
 
-/// Says messages.
+/// The sending half.
 pub struct Sender {
     half: WriteHalf<Stream>,
     queued: Vec<u8>,
     level: u32,
 }
 
-/// Hears messages.
+/// The receiving half.
 pub struct Receiver {
     half: ReadHalf<Stream>,
-    /// What has come and was not taken is in its first `filled` bytes; a read that is dropped
-    /// leaves something behind them that does not count.
+    /// The first `filled` bytes are received but unparsed data. A cancelled read may leave padding
+    /// after them.
     buffer: Vec<u8>,
     filled: usize,
-    /// For how long it may be silent.
+    /// Read timeout.
     alarm: Alarm,
-    /// Steps since others had their turn.
+    /// Steps since the last yield.
     steps: usize,
     expects: Expects,
     watch: Option<Watch>,
     resumed: bool,
 }
 
-/// Whose words are heard: they are, as long as the node may make the call.
+/// The peer's identity, used to recheck its authorisation for every message.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) trust: Trust,
     pub(super) node: NodeId,
-    /// The first moment of its certificate.
+    /// Start of its certificate's validity.
     pub(super) issued: Wall,
 }
 
 impl Watch {
-    /// Why nothing more is heard from it in this call.
+    /// Returns the refusal if the peer is no longer authorised for this call.
     fn refuse(&self, expects: Expects) -> Option<Refusal> {
         if self.trust.is_removed(self.node) {
             return Some(Refusal::Removed);
@@ -124,12 +122,12 @@ impl Watch {
     }
 }
 
-/// What may come.
+/// Which messages may be received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expects {
-    /// The greeting of that end.
+    /// That side's handshake message.
     Greeting(End),
-    /// What that end says in a call.
+    /// That side's messages in the given call.
     Call(Call, End),
 }
 
@@ -146,8 +144,8 @@ impl Expects {
 }
 
 impl Expects {
-    /// One small message is expected, perhaps of somebody who has proved nothing: the time is for
-    /// all of it, so that nobody holds a seat byte by byte.
+    /// Whether one small message is expected, possibly from an unauthenticated peer. The timeout
+    /// then covers the whole message, so that a peer cannot hold a permit by sending single bytes.
     const fn is_brief(self) -> bool {
         match self {
             Self::Greeting(_)
@@ -160,9 +158,9 @@ impl Expects {
 }
 
 impl Connection {
-    /// Over TLS that is up; `other` is who is at the other end of it. `watch` names the node, if
-    /// that is known: once it is removed, nothing more is heard from it, and once it is no manager,
-    /// nothing of what only managers say.
+    /// Wraps an established TLS stream. `other` is the peer's side. `watch` identifies the peer, if
+    /// known: after its removal all of its messages are rejected, and after its demotion those of
+    /// manager-only calls.
     pub(super) fn new(stream: Stream, other: End, watch: Option<Watch>) -> Self {
         let resumed = match stream.get_ref().1.handshake_kind() {
             Some(HandshakeKind::Resumed) => true,
@@ -185,13 +183,13 @@ impl Connection {
         }
     }
 
-    /// TLS took up an earlier session, so that no signature was made.
+    /// Whether the TLS session was resumed, which avoids signatures.
     #[must_use]
     pub const fn is_resumed(&self) -> bool {
         self.receiver.resumed
     }
 
-    /// The call that has begun, and who is at the other end.
+    /// The established call and the peer's side.
     pub(super) const fn call(&self) -> Option<(Call, End)> {
         match self.receiver.expects {
             Expects::Greeting(_) => None,
@@ -212,10 +210,7 @@ impl Connection {
         self.receiver.expects = Expects::Call(call, from);
     }
 
-    /// Says one message and hears the next, within `limit` in all.
-    ///
-    /// # Errors
-    /// When the connection breaks, or the other end refuses.
+    /// Sends a request and receives the response, both within `limit`.
     pub async fn ask(
         &mut self,
         question: &Message,
@@ -226,7 +221,7 @@ impl Connection {
             let heard = self.receiver.receive_within(limit).await;
             match (sent, heard) {
                 (Ok(()), heard) => heard,
-                // The other end may have said why before it closed.
+                // The peer may have sent a reason before closing.
                 (Err(_), Err(why @ (ConnectionError::Refused(_) | ConnectionError::Io(_)))) => {
                     Err(why)
                 }
@@ -238,24 +233,24 @@ impl Connection {
 }
 
 impl Sender {
-    /// Says a message.
+    /// Sends a message.
     ///
     /// # Errors
-    /// When it is too long (the connection is still good then), or the connection breaks.
+    /// The message is too long, which leaves the connection usable, or the connection fails.
     pub async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
         self.queue(message)?;
         self.flush().await
     }
 
-    /// Puts a message behind those that are to be sent.
+    /// Appends a message to the send buffer.
     ///
     /// # Errors
-    /// When it is too long; then it is not sent.
+    /// The message is too long and was not queued.
     pub fn queue(&mut self, message: &Message) -> Result<(), WireError> {
         message.encode_into(self.level, &mut self.queued)
     }
 
-    /// Puts a frame of an outbox behind those that are to be sent.
+    /// Appends an encoded frame from an outbox to the send buffer.
     pub(super) fn queue_frame(&mut self, frame: &[u8]) {
         self.queued.extend_from_slice(frame);
     }
@@ -267,11 +262,8 @@ impl Sender {
     }
 
     /// Sends what is queued.
-    ///
-    /// # Errors
-    /// When the connection breaks.
     pub async fn flush(&mut self) -> Result<(), ConnectionError> {
-        // Each piece has the whole time: a slow link is not a silent one.
+        // The timeout applies per chunk, so that a slow link does not time out.
         for piece in self.queued.chunks(BUFFER_BYTES_KEPT) {
             let sent = async {
                 self.half.write_all(piece).await?;
@@ -285,7 +277,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Says that nothing follows, so that the other end has heard all that was said.
+    /// Closes the connection gracefully, so that the peer receives everything sent.
     pub async fn close(mut self) {
         let closed = within(SILENCE_MAX, self.half.close()).await;
         if let Some(Err(err)) = closed {
@@ -295,7 +287,7 @@ impl Sender {
 }
 
 impl Receiver {
-    /// Whether a ping that comes here wants an answer: only sessions measure.
+    /// Whether incoming pings need a pong, which is only the case in sessions.
     pub(super) fn answers_pings(&self) -> bool {
         self.expects == Expects::Call(Call::Session, End::Caller)
     }
@@ -303,12 +295,12 @@ impl Receiver {
     /// The next message, within [`SILENCE_MAX`].
     ///
     /// # Errors
-    /// When there is none in time, the connection breaks, or the other end refuses.
+    /// A timeout, a connection failure or a refusal from the peer.
     pub async fn receive(&mut self) -> Result<Message, ConnectionError> {
         self.receive_within(SILENCE_MAX).await
     }
 
-    /// The next message. Where a member may say much, each part of it has the whole time.
+    /// Receives the next message. In calls with large messages the timeout applies to each read.
     ///
     /// # Errors
     /// As [`Self::receive`].
@@ -334,7 +326,7 @@ impl Receiver {
         }
     }
 
-    /// Takes the first message out of the buffer, if it is whole.
+    /// Removes and decodes the first message in the buffer, if it is complete.
     fn take(&mut self) -> Result<Option<Message>, ConnectionError> {
         let have = self.buffer.get(..self.filled).unwrap_or_default();
         let Some((head, _)) = have.split_first_chunk::<HEADER_BYTES>() else {
@@ -344,7 +336,7 @@ impl Receiver {
         if !self.expects.allows(kind) {
             return Err(ConnectionError::Unexpected(kind));
         }
-        // Before anything of its length is kept.
+        // The length limit is checked before the body is buffered.
         let (message, length) = match wire::split(have, limit(kind)) {
             Ok((frame, rest)) => (Message::decode(&frame)?, have.len() - rest.len()),
             Err(WireError::Short { .. }) => return Ok(None),

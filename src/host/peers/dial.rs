@@ -1,4 +1,4 @@
-//! The calling end: to a node that is expected, or to any manager.
+//! The client side: dials a specific node or any manager.
 
 use std::fmt;
 use std::io;
@@ -21,142 +21,117 @@ use crate::host::pki::PkiError;
 use crate::model::node::Role;
 use crate::model::peer::{Call, Caller, End, Hello, Message, Refusal};
 
-/// Who must answer. Every call but that for logs needs a manager.
+/// The peer identity that a dial requires. Every call except logs needs a manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// This manager; that it was last reached at an address does not make it that node.
+    /// This manager. Its last known address does not prove its identity.
     Node(NodeId),
-    /// This node, be it a manager or a worker.
+    /// This node, with either role.
     Member(NodeId),
-    /// This one, which was a manager and may not know that it is none any more, or was removed.
+    /// This former manager, which may not know yet that it was demoted or removed.
     Former(NodeId),
     /// Any manager of the cluster.
     AnyManager,
 }
 
-/// A call that the other end has welcomed.
+/// A call that the server has accepted.
 #[derive(Debug)]
 pub struct Dialled {
-    /// Who answers.
+    /// The server's identity.
     pub answerer: Caller,
-    /// The connection.
     pub connection: Connection,
 }
 
-/// Why a call did not come about. Each names the address.
+/// Why a call could not be established. Every variant includes the address.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// Nothing answers.
+    /// The connection attempt timed out.
     #[error(
         "{address} does not answer (is it a manager, and is {}/tcp open on the way to it?)",
         address.port()
     )]
     NoAnswer {
-        /// Where.
         address: SocketAddr,
     },
-    /// The connection is refused, or there is no way to it.
+    /// The connection was refused, or there is no route.
     #[error("cannot connect to {address} (is a manager running there?)")]
     Connect {
-        /// Where.
         address: SocketAddr,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// Something answers, but not as a node does.
+    /// The peer does not speak the node protocol.
     #[error("what answers at {address} is not a manager of a skep swarm")]
     NotANode {
-        /// Where.
         address: SocketAddr,
-        /// What went wrong.
         #[source]
         source: io::Error,
     },
-    /// The other end took the connection and went silent.
+    /// The peer accepted the connection but did not respond in time.
     #[error("{address} took the connection, but did not answer in time")]
     Silent {
-        /// Where.
         address: SocketAddr,
     },
-    /// It is of another cluster, or this node is, in its eyes.
+    /// One side does not trust the other's root CA.
     #[error("the node at {address} is of another swarm")]
     OtherCluster {
-        /// Where.
         address: SocketAddr,
     },
-    /// Nothing there hangs on the root that the join token names.
+    /// The peer's certificate does not chain to the root CA in the join token.
     #[error(
         "the join token is not of the swarm at {address} (use the token that a manager of that \
          swarm prints, and that manager's address)"
     )]
     OtherRoot {
-        /// Where.
         address: SocketAddr,
     },
-    /// Another node answers at this address.
+    /// A different node is at this address.
     #[error("at {address} answers node {found}, not {expected}")]
     OtherNode {
-        /// Where.
         address: SocketAddr,
-        /// Whose address it was taken for.
         expected: NodeId,
-        /// Who answers.
         found: NodeId,
     },
-    /// A worker answers.
+    /// The peer is a worker.
     #[error("node {node} at {address} is a worker (call a manager)")]
     NotAManager {
-        /// Where.
         address: SocketAddr,
-        /// Who answers.
         node: NodeId,
     },
-    /// Whoever answers was removed from the cluster.
+    /// The peer was removed from the cluster.
     #[error("node {node} at {address} was removed from the swarm")]
     Removed {
-        /// Where.
         address: SocketAddr,
-        /// Who answers.
         node: NodeId,
     },
-    /// The other end refuses, and says why.
+    /// The peer refused the call.
     #[error("{address} refuses: {refusal}")]
     Refused {
-        /// Where.
         address: SocketAddr,
-        /// Its words.
         refusal: Refusal,
     },
     /// The connection broke.
     #[error("the call to {address} failed")]
     Connection {
-        /// Where.
         address: SocketAddr,
-        /// How.
         #[source]
         source: ConnectionError,
     },
     /// A key or a certificate cannot be used.
     #[error("the call to {address} failed")]
     Pki {
-        /// Where.
         address: SocketAddr,
-        /// Why.
         #[source]
         source: PkiError,
     },
 }
 
 impl Endpoint {
-    /// Calls whoever is at `address`, if it is who is expected. Ends within the sum of
-    /// [`DIAL_MAX`] and twice [`HANDSHAKE_MAX`].
+    /// Dials `address` and verifies that the peer is the `expected` one. Takes at most [`DIAL_MAX`]
+    /// plus twice [`HANDSHAKE_MAX`].
     ///
-    /// Dates of the answerer's certificate are not judged: a manager holds the root's key, so its
-    /// certificate's end protects nobody, and a caller whose clock is ahead must be able to renew.
-    ///
-    /// # Errors
-    /// As [`DialError`] says.
+    /// The validity period of the server's certificate is not checked. A manager holds the root
+    /// key, so expiry protects nothing, and a client whose clock is ahead must be able to renew.
     pub async fn dial(
         &self,
         address: SocketAddr,
@@ -165,7 +140,7 @@ impl Endpoint {
     ) -> Result<Dialled, DialError> {
         let config = Arc::clone(&self.current().client);
         let name = match expected {
-            // Sessions to be resumed are kept by name; digits alone are none.
+            // TLS sessions are cached by server name, and an all-digit name is invalid.
             Expected::Node(node) | Expected::Member(node) | Expected::Former(node) => {
                 format!("node-{node}")
             }
@@ -180,7 +155,7 @@ impl Endpoint {
         };
         let node = answerer.identity.node;
         check(address, expected, &answerer)?;
-        // Who was removed is only told something.
+        // A removed peer is only dialled to notify it.
         let watch = (!answerer.removed).then(|| Watch {
             trust: self.trust().clone(),
             node,
@@ -218,14 +193,14 @@ fn check(address: SocketAddr, expected: Expected, answerer: &Caller) -> Result<(
 
 pub(super) type ClientStream = futures_rustls::client::TlsStream<Async<TcpStream>>;
 
-/// TCP and TLS to an address.
+/// Connects and completes the TLS handshake.
 pub(super) async fn tls(
     address: SocketAddr,
     config: Arc<ClientConfig>,
     name: String,
 ) -> Result<ClientStream, DialError> {
     let connected = within(DIAL_MAX, Async::<TcpStream>::connect(address)).await;
-    // The kernel gives up on a machine that is not there at about the same time.
+    // The kernel reports an absent host as unreachable at about the same time as the timeout.
     let silent = |err: &io::Error| err.kind() == io::ErrorKind::HostUnreachable;
     let connected = connected.filter(|it| !it.as_ref().is_err_and(silent));
     let socket = connected.ok_or(DialError::NoAnswer { address })?;
@@ -233,14 +208,14 @@ pub(super) async fn tls(
     let socket = socket.map_err(|source| DialError::Connect { address, source })?;
     let name = ServerName::try_from(name)
         .map_err(|err| DialError::NotANode { address, source: io::Error::other(err) })?;
-    // TLS in the making is large: on the heap, so that futures that hold this one are not.
+    // The handshake future is large. Box it to keep the enclosing futures small.
     let connecting = Box::pin(TlsConnector::from(config).connect(name, socket));
     let stream = within(HANDSHAKE_MAX, connecting).await;
     let stream = stream.ok_or(DialError::Silent { address })?;
     stream.map_err(|source| failed(address, source))
 }
 
-/// Says what the call is for, and waits until it may begin.
+/// Sends `Hello` with the call type and waits for `Welcome`.
 pub(super) async fn greet(
     address: SocketAddr,
     mut connection: Connection,
@@ -260,12 +235,12 @@ pub(super) async fn greet(
     }
 }
 
-/// What went wrong on a connection, in the words of a call.
+/// Converts a connection error to a dial error.
 pub(super) fn broken(address: SocketAddr, err: ConnectionError) -> DialError {
     match err {
         ConnectionError::Refused(refusal) => DialError::Refused { address, refusal },
         ConnectionError::Silent(_) => DialError::Silent { address },
-        // The answerer judges the caller's certificate after the caller's end of TLS is up.
+        // The server verifies the client certificate after the client's handshake has completed.
         ConnectionError::Io(source) => match failed(address, source) {
             DialError::NotANode { source, .. } => {
                 DialError::Connection { address, source: ConnectionError::Io(source) }
@@ -279,7 +254,7 @@ pub(super) fn broken(address: SocketAddr, err: ConnectionError) -> DialError {
     }
 }
 
-/// Why TLS failed.
+/// Classifies a TLS error.
 fn failed(address: SocketAddr, source: io::Error) -> DialError {
     let tls = source.get_ref().and_then(|err| err.downcast_ref::<rustls::Error>());
     match tls {
@@ -294,15 +269,15 @@ fn failed(address: SocketAddr, source: io::Error) -> DialError {
     }
 }
 
-/// Small messages go out at once, and what is not acknowledged ends the connection.
+/// Sets `TCP_NODELAY`, and `TCP_USER_TIMEOUT` so that unacknowledged data closes the connection.
 pub(super) fn tune(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let millis = u32::try_from(SILENCE_MAX.as_millis()).unwrap_or(u32::MAX);
     Ok(setsockopt(socket, sockopt::TcpUserTimeout, &millis)?)
 }
 
-/// Whether the kernel at an address answers: it connects, or says that nobody listens. Tells
-/// nothing of a node.
+/// Whether the host at `address` is up: it accepts or refuses the connection. This says nothing
+/// about the daemon.
 pub async fn answers(address: SocketAddr, limit: Duration) -> bool {
     match within(limit, Async::<TcpStream>::connect(address)).await {
         Some(Ok(_connected)) => true,
@@ -311,7 +286,7 @@ pub async fn answers(address: SocketAddr, limit: Duration) -> bool {
     }
 }
 
-/// Whether a peer showed any of these certificates.
+/// The certificates that the peer presented.
 pub(super) fn shown(stream: &ClientStream) -> &[CertificateDer<'static>] {
     stream.get_ref().1.peer_certificates().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! What all connections of a node share: what it proves itself with, whom it trusts, its clock.
+//! State shared by all of a node's peer connections: credentials, trust store and clocks.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,7 +14,7 @@ use crate::host::pki::{Credentials, PkiError, Trust};
 use crate::model::peer::{Caller, Certified};
 use crate::model::validity::{Times, standing};
 
-/// Where an endpoint gets its times from.
+/// Time sources of an endpoint.
 #[derive(Clone)]
 pub struct Clocks {
     /// The system's clock.
@@ -24,7 +24,7 @@ pub struct Clocks {
 }
 
 impl Default for Clocks {
-    /// The machine's.
+    /// The host's clocks.
     fn default() -> Self {
         Self { system: Arc::new(clock::wall), build: clock::build() }
     }
@@ -36,7 +36,7 @@ impl fmt::Debug for Clocks {
     }
 }
 
-/// A node's end of all its connections. Clones are one.
+/// A node's TLS endpoint. Clones share state.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     shared: Arc<Shared>,
@@ -49,8 +49,8 @@ struct Shared {
     current: RwLock<Arc<Current>>,
 }
 
-/// What belongs to one certificate. TLS sessions to be resumed are kept with it: one that was begun
-/// with an older certificate would bring that one along.
+/// The TLS configuration for one certificate. It owns the session cache, because resuming an older
+/// session would present the older certificate.
 #[derive(Debug)]
 pub(super) struct Current {
     pub(super) node: NodeId,
@@ -59,39 +59,34 @@ pub(super) struct Current {
 }
 
 impl Endpoint {
-    /// Proves itself with `credentials` and trusts `trust`, which may be changed at any time.
-    ///
-    /// # Errors
-    /// When the key cannot be used.
+    /// Creates an endpoint that authenticates with `credentials`. `trust` may be updated at any
+    /// time.
     pub fn new(credentials: &Credentials, trust: Trust, clocks: Clocks) -> Result<Self, PkiError> {
         let current = RwLock::new(Arc::new(Current::new(credentials, &trust)?));
         Ok(Self { shared: Arc::new(Shared { trust, clocks, current }) })
     }
 
-    /// Proves itself with these from the next connection on. They show their roots, but whom the
-    /// node trusts is changed in [`Self::trust`].
-    ///
-    /// # Errors
-    /// When the key cannot be used.
+    /// Uses these credentials for new connections. Their roots are presented to peers, but the
+    /// trusted roots only change through [`Self::trust`].
     pub fn replace(&self, credentials: &Credentials) -> Result<(), PkiError> {
         let current = Arc::new(Current::new(credentials, &self.shared.trust)?);
         *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = current;
         Ok(())
     }
 
-    /// Whom it trusts.
+    /// The trust store.
     #[must_use]
     pub fn trust(&self) -> &Trust {
         &self.shared.trust
     }
 
-    /// Which node it is.
+    /// This node's ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.current().node
     }
 
-    /// The TLS settings of a caller and of who answers, for who keeps the connections himself.
+    /// The client and server TLS configurations, for code that manages its own connections.
     #[must_use]
     pub fn configs(&self) -> (Arc<ClientConfig>, Arc<ServerConfig>) {
         let current = self.current();
@@ -102,10 +97,10 @@ impl Endpoint {
         Arc::clone(&self.shared.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Who a peer is, by the certificates that it showed; `None` when it showed none.
+    /// Identifies a peer by its certificates. Returns `None` if it presented none.
     ///
     /// # Errors
-    /// When its certificate hangs on no root that is trusted.
+    /// The certificate does not chain to a trusted root.
     pub fn caller(&self, shown: Option<&[CertificateDer<'_>]>) -> Result<Option<Caller>, PkiError> {
         let Some(leaf) = shown.and_then(<[_]>::first) else { return Ok(None) };
         let trust = &self.shared.trust;

@@ -1,7 +1,7 @@
-//! Commands of a follower's users, passed on to the leader.
+//! Forwards user commands from a follower to the leader.
 //!
-//! A command is answered or fails within its deadline; nothing says whether a failed one was
-//! carried out, so commands carry a request id and are repeated with the same one.
+//! A command gets a response or fails within its deadline. A failed command may still have been
+//! executed, so commands carry a request ID that retries reuse.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -15,13 +15,13 @@ use super::{FORWARD_IDLE_MAX, within};
 use crate::base::id::NodeId;
 use crate::model::peer::{Call, Message};
 
-/// Connections to the leader that are kept without a command; further ones are closed.
+/// Maximum number of pooled idle connections to the leader.
 const IDLE_MAX: usize = 4;
 
-/// The longest that one is kept: the leader keeps it for longer.
+/// Idle timeout for pooled connections. It is shorter than the leader's.
 const IDLE_FOR: Duration = Duration::from_secs(FORWARD_IDLE_MAX.as_secs() / 2);
 
-/// Why a command has no answer.
+/// Why a forwarded command got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum ForwardError {
     /// The leader cannot be called.
@@ -32,7 +32,7 @@ pub enum ForwardError {
     Late,
 }
 
-/// Passes commands on, each over a connection that no other one uses at the time.
+/// Forwards commands. Each uses one connection exclusively.
 #[derive(Debug)]
 pub struct Forwarder {
     endpoint: Endpoint,
@@ -47,16 +47,16 @@ struct Idle {
 }
 
 impl Forwarder {
-    /// Without a connection.
+    /// Creates a forwarder with an empty pool.
     #[must_use]
     pub const fn new(endpoint: Endpoint) -> Self {
         Self { endpoint, idle: Mutex::new(VecDeque::new()) }
     }
 
-    /// Passes a command on, in the store's codec, and gives the leader's answer.
+    /// Sends a command, encoded with the store's codec, and returns the leader's response.
     ///
     /// # Errors
-    /// When there is none within `deadline`. The command may have been carried out.
+    /// No response arrived within `deadline`. The command may still have been executed.
     pub async fn call(
         &self,
         leader: NodeId,
@@ -66,7 +66,7 @@ impl Forwarder {
     ) -> Result<Vec<u8>, ForwardError> {
         let command = Message::Forward(command);
         let work = async {
-            // One that was kept may be closed at the other end by now.
+            // The leader may have closed a pooled connection by now.
             if let Some(kept) = self.take(leader) {
                 match self.ask(leader, kept, &command).await {
                     Ok(answer) => return Ok(answer),
@@ -90,7 +90,7 @@ impl Forwarder {
         mut connection: Connection,
         command: &Message,
     ) -> Result<Vec<u8>, ConnectionError> {
-        // The deadline is the whole call's: a late answer is no reason to dial anew.
+        // The caller's deadline applies. A slow response must not cause a redial.
         match connection.ask(command, Duration::MAX).await? {
             Message::Forwarded(answer) => {
                 self.keep(leader, connection);
@@ -100,7 +100,7 @@ impl Forwarder {
         }
     }
 
-    /// The one that was used last; those of another leader, or too old, are closed.
+    /// Takes the most recently used connection. Closes expired ones and those to a previous leader.
     fn take(&self, leader: NodeId) -> Option<Connection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         idle.retain(|it| it.leader == leader && it.since.elapsed() < IDLE_FOR);

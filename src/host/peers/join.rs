@@ -1,4 +1,4 @@
-//! How a machine becomes a node, and how a node gets its next certificate.
+//! The client side of joining a cluster and renewing a node certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,40 +16,40 @@ use crate::model::join_token::JoinToken;
 use crate::model::node::{Availability, Role};
 use crate::model::peer::{Call, End, Join, ManagerAddress, Message};
 
-/// What a machine says when it joins. A retry says the same, with the same key.
+/// A join request. A retry sends the same request with the same key.
 #[derive(Clone, Debug)]
 pub struct JoinRequest {
-    /// `host:port` that others reach it at; an empty host is the one that the manager sees.
+    /// The advertised `host:port`. An empty host means the source address that the manager sees.
     pub advertise: String,
     /// Whether tasks may run there.
     pub availability: Availability,
-    /// What it says of itself, in the store's codec.
+    /// The node description, encoded with the store's codec.
     pub description: Vec<u8>,
 }
 
-/// What a new member has.
+/// The credentials and cluster information that a join returns.
 #[derive(Clone)]
 pub struct Papers {
-    /// What it proves itself with from now on; checked.
+    /// The verified node credentials.
     pub credentials: Credentials,
-    /// Where managers are.
+    /// Manager addresses.
     pub managers: Vec<ManagerAddress>,
-    /// Keys of the gossip, the one to seal with first.
+    /// Gossip keys. The first is used for encryption.
     pub gossip_keys: Vec<[u8; 32]>,
 }
 
 impl std::fmt::Debug for Papers {
-    /// Without the keys.
+    /// Omits the keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Papers").field("managers", &self.managers).finish_non_exhaustive()
     }
 }
 
-/// Joins the cluster whose root the token names, at the manager at `address`. The secret is said
-/// only to a manager whose certificate hangs on that root. `now` is what the system's clock says.
+/// Joins through the manager at `address`. The secret is only sent to a manager whose certificate
+/// chains to the token's root CA. `now` is the system time.
 ///
 /// # Errors
-/// As [`DialError`] says; nothing is left behind here. A refusal is the manager's.
+/// See [`DialError`]. A failed join leaves no local state.
 pub async fn join(
     address: SocketAddr,
     token: &JoinToken,
@@ -92,12 +92,9 @@ pub async fn join(
     }
 }
 
-/// Gets the next certificate, for a new `key`, from the manager at `address`. The caller makes the
-/// answer durable before it uses it ([`Credentials::write`], [`Endpoint::replace`]) and trusts its
-/// roots ([`Trust::set_roots`](crate::host::pki::Trust::set_roots)).
-///
-/// # Errors
-/// As [`DialError`] says.
+/// Requests a certificate for a new `key` from the manager at `address`. The caller must persist
+/// the result before using it ([`Credentials::write`], [`Endpoint::replace`]) and trust its roots
+/// ([`Trust::set_roots`](crate::host::pki::Trust::set_roots)).
 pub async fn renew(
     endpoint: &Endpoint,
     address: SocketAddr,

@@ -1,4 +1,4 @@
-//! The answering end: a listener, and the greeting of each connection that comes in.
+//! The server side: the listener and the handshake for incoming connections.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -19,10 +19,10 @@ use crate::host::pki::PkiError;
 use crate::model::node::Role;
 use crate::model::peer::{Call, Caller, End, Hello, Message, Refusal, Welcome};
 
-/// How long no connection is accepted after the kernel would not give one (out of descriptors).
+/// Backoff after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Where other nodes call this one.
+/// Listener for connections from other nodes.
 #[derive(Debug)]
 pub struct Listener {
     socket: Async<TcpListener>,
@@ -30,7 +30,7 @@ pub struct Listener {
     seats: Seats,
 }
 
-/// A connection that has come in; nothing is known of who that is.
+/// An incoming connection that is not yet authenticated.
 #[derive(Debug)]
 pub struct Incoming {
     socket: Async<TcpStream>,
@@ -39,89 +39,80 @@ pub struct Incoming {
     seat: Seat,
 }
 
-/// A call that its caller may make. It is open until [`Self::welcome`] or [`Self::refuse`].
+/// An authorised call that awaits [`Self::welcome`] or [`Self::refuse`].
 #[derive(Debug)]
 pub struct Accepted {
-    /// What for.
     pub call: Call,
-    /// Who, as far as it is proved; a join is proved by its secret.
+    /// The authenticated client, if any. A join authenticates with its secret instead.
     pub caller: Option<Caller>,
-    /// Where from. A hint.
+    /// The remote address. It does not prove identity.
     pub address: SocketAddr,
     connection: Connection,
     welcome: Welcome,
     seat: Seat,
 }
 
-/// A call that has begun, and the seat that it takes.
+/// An established call and its connection permit.
 #[derive(Debug)]
 pub struct Welcomed {
-    /// The connection.
     pub connection: Connection,
     seat: Seat,
 }
 
-/// Why a connection that came in is no call.
+/// Why the handshake of an incoming connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GreetError {
-    /// No TLS, or none in time.
+    /// The TLS handshake timed out.
     #[error("no TLS within {} s", HANDSHAKE_MAX.as_secs())]
     Slow,
-    /// TLS failed: not a node, or one of another cluster.
+    /// TLS failed: the peer is not a node of this cluster.
     #[error("TLS failed")]
     Tls(#[source] io::Error),
-    /// The certificate is not, or no more, of the cluster.
+    /// The certificate is not, or no longer, trusted.
     #[error(transparent)]
     Pki(PkiError),
-    /// The greeting failed.
+    /// The `Hello` exchange failed.
     #[error("the greeting failed")]
     Connection(#[from] ConnectionError),
-    /// Refused in words.
+    /// The call was refused, and the peer was sent the reason.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// The same, and it was a manager that wants to talk with consensus: it may not know that it is none any more.
+    /// A Raft call from a demoted or removed manager was refused. That node may not know its status
+    /// yet.
     #[error("refused: {refusal}")]
     Former {
-        /// Which node.
         node: NodeId,
-        /// What it was told.
         refusal: Refusal,
     },
-    /// It took too long to prove something, and others waited for its seat.
+    /// The unauthenticated connection was evicted to free its permit.
     #[error("it made room for another one")]
     Crowded,
-    /// The node has as many connections as it may have.
+    /// The peer has reached its connection limit.
     #[error("the node has too many connections")]
     Full,
 }
 
 impl Listener {
     /// Listens at `address`.
-    ///
-    /// # Errors
-    /// When the address is taken or not of this machine.
     pub fn bind(address: SocketAddr, endpoint: Endpoint) -> io::Result<Self> {
         let socket = address::open(address, SockType::Stream)?;
         let socket = Async::new(TcpListener::from(socket))?;
         Ok(Self { socket, endpoint, seats: Seats::default() })
     }
 
-    /// Its seats for those who call.
+    /// The listener's connection limiter.
     #[must_use]
     pub fn seats(&self) -> Seats {
         self.seats.clone()
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// When the kernel does not say.
+    /// The local address.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.socket.get_ref().local_addr()
     }
 
-    /// The next connection for which there is a seat; others are closed. A stranger's is given up by another one
-    /// where there is none.
+    /// Accepts the next connection that gets a permit, and closes those that do not. At the limit,
+    /// a new connection evicts an unauthenticated one.
     pub async fn accept(&self) -> Incoming {
         loop {
             let (socket, address) = match self.socket.accept().await {
@@ -147,17 +138,17 @@ impl Listener {
 }
 
 impl Incoming {
-    /// Where from. A hint.
+    /// The remote address. It does not prove identity.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// TLS, the caller's identity, and what it calls for. Ends within twice [`HANDSHAKE_MAX`], or when
-    /// others need the seat.
+    /// Completes TLS, authenticates the client and reads the call type. Returns within twice
+    /// [`HANDSHAKE_MAX`], or earlier if evicted.
     ///
     /// # Errors
-    /// When it is nobody who may make the call. The peer was told, where it can be.
+    /// The peer is not authorised for the call. It is sent the reason where possible.
     pub async fn greet(self) -> Result<Accepted, GreetError> {
         let given_up = self.seat.given_up();
         let crowded = async {
@@ -170,13 +161,13 @@ impl Incoming {
     async fn greeted(self) -> Result<Accepted, GreetError> {
         let Self { socket, address, endpoint, seat } = self;
         let config = endpoint.current().server.clone();
-        // TLS in the making is large: on the heap, so that the futures that hold this one are not.
+        // The handshake future is large. Box it to keep the enclosing futures small.
         let accepting = Box::pin(TlsAcceptor::from(config).accept(socket));
         let stream = within(HANDSHAKE_MAX, accepting).await;
         let stream = stream.ok_or(GreetError::Slow)?.map_err(GreetError::Tls)?;
         let shown = stream.get_ref().1.peer_certificates();
         let caller = endpoint.caller(shown).map_err(GreetError::Pki)?;
-        // Who was removed is told so before anything else is heard from it.
+        // A removed node gets no watch, so that its `Hello` is read and answered with a refusal.
         let watch = caller.filter(|it| !it.removed).map(|it| Watch {
             trust: endpoint.trust().clone(),
             node: it.identity.node,
@@ -226,7 +217,7 @@ fn refused(hello: &Hello, caller: Option<&Caller>, refusal: Refusal) -> GreetErr
     }
 }
 
-/// Tells a refusal and closes.
+/// Sends a refusal and closes the connection.
 async fn tell(mut connection: Connection, refusal: Refusal) {
     match connection.sender.send(&Message::Refused(refusal)).await {
         Ok(()) => connection.sender.close().await,
@@ -235,33 +226,27 @@ async fn tell(mut connection: Connection, refusal: Refusal) {
 }
 
 impl Accepted {
-    /// The version of the protocol that is spoken.
+    /// The negotiated protocol version.
     #[must_use]
     pub const fn version(&self) -> u16 {
         self.welcome.version
     }
 
-    /// Begins the call.
-    ///
-    /// # Errors
-    /// When the connection has broken.
+    /// Accepts the call by sending `Welcome`.
     pub async fn welcome(mut self) -> Result<Welcomed, ConnectionError> {
         self.connection.sender.send(&Message::Welcome(self.welcome)).await?;
         self.connection.begin(self.call, self.welcome.level());
         Ok(Welcomed { connection: self.connection, seat: self.seat })
     }
 
-    /// Refuses it in words.
+    /// Sends a refusal and closes the connection.
     pub async fn refuse(self, refusal: Refusal) {
         tell(self.connection, refusal).await;
     }
 }
 
 impl Welcomed {
-    /// The one question of a join or a renewal.
-    ///
-    /// # Errors
-    /// When none comes in time, or something else.
+    /// Receives the single request of a join or renewal.
     pub async fn question(&mut self) -> Result<Message, ConnectionError> {
         let given_up = self.seat.given_up();
         let crowded = async {
@@ -271,10 +256,10 @@ impl Welcomed {
         smol::future::or(crowded, self.connection.receiver.receive()).await
     }
 
-    /// The answer to it. Ends the call.
+    /// Sends the response and closes the connection.
     ///
     /// # Errors
-    /// When the connection has broken: the caller may ask again.
+    /// The connection failed. The client may retry.
     pub async fn answer(self, answer: &Message) -> Result<(), ConnectionError> {
         let Self { mut connection, seat: _seat } = self;
         connection.sender.send(answer).await?;

@@ -1,15 +1,15 @@
-//! The nodes' calls to each other: mutual TLS 1.3 over TCP, one call for each connection.
+//! Node-to-node calls over mutual TLS 1.3 on TCP, with one call per connection.
 //!
-//! `model::peer` says what is said; here it is carried. Who a peer is, its certificate says: an
-//! address is only where to look. What arrives is bounded by kind and by call, every wait has an
-//! end, and who has proved nothing takes one of few seats. Nothing here starts a task or a thread:
-//! [`Listener::accept`] and [`Incoming::greet`] are separate, so that the caller runs one task for
-//! each peer and a slow one holds up nobody.
+//! `model::peer` defines the messages, and this module transports them. A peer is identified by its
+//! certificate, never by its address. Incoming messages are limited by kind and call, every wait
+//! has a timeout, and unauthenticated connections share a small number of permits. This module
+//! spawns no tasks or threads. [`Listener::accept`] and [`Incoming::greet`] are separate so that
+//! the caller can run one task per peer, and a slow peer blocks no others.
 //!
-//! **Invariant:** certificates are verified, and roles, removal and dates looked at, after every
-//! handshake. A resumed TLS session brings its certificate along, and that one may be out by now.
-//! **Invariant:** nothing but [`Message::Hello`](crate::model::peer::Message) is sent to a peer
-//! before it is known who it is; a join's secret is not sent before the token's root was seen.
+//! **Invariant:** the certificate, role, removal and validity are checked after every handshake,
+//! because a resumed TLS session carries a certificate that may no longer be valid. **Invariant:**
+//! only [`Message::Hello`](crate::model::peer::Message) is sent to an unidentified peer, and a join
+//! secret is only sent after the token's root CA is verified.
 
 mod carry;
 mod connection;
@@ -39,26 +39,26 @@ pub use self::outbox::{Drain, OUTBOX_BYTES_MAX, OUTBOX_FRAMES_MAX, Outbox};
 pub use self::resolve::{RESOLVE_MAX, ResolveError, resolve};
 pub use self::seats::Seats;
 
-/// The port of managers, where an address names none.
+/// The default manager port.
 pub const PORT: u16 = 2377;
 
-/// The longest that a TCP connection may take.
+/// TCP connect timeout.
 pub const DIAL_MAX: Duration = Duration::from_secs(3);
 
-/// The longest that TLS may take; and after it the greeting.
+/// Timeout for the TLS handshake, and again for the `Hello` exchange.
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
 
-/// The longest that an open connection may be silent, or take nothing, before it is given up.
+/// Read and write timeout on an open connection.
 pub const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The longest that a manager may take to answer a join or a renewal: it writes to the log first.
-/// With look-up, dial, TLS and greeting this stays within the 20 s that a user waits.
+/// Timeout for the response to a join or renewal, which the manager first writes to the Raft log.
+/// Together with DNS, dial and handshakes this stays within the user's 20 s timeout.
 pub const ANSWER_MAX: Duration = Duration::from_secs(7);
 
-/// The longest that a connection for forwarded commands is kept by the leader without one.
+/// The leader's idle timeout for command forwarding connections.
 pub const FORWARD_IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// What the future gives, or nothing after `limit`.
+/// Runs `work` with a timeout. Returns `None` after `limit`.
 pub async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     let late = async {
         Timer::after(limit).await;

@@ -1,20 +1,21 @@
-//! What is to be said on a connection: a queue that is bounded in messages and bytes.
+//! The send queue of a connection, bounded by message count and bytes.
 //!
-//! Who pushes never waits. What does not fit is dropped and the pusher is told: consensus says it
-//! again, a session is ended and begun anew.
+//! Pushing never blocks. On overflow the message is dropped and the push returns false. Raft then
+//! retransmits, and a session is closed and restarted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::model::peer::{MEMBER_BYTES_MAX, Message};
 
-/// Messages that wait; further ones are dropped.
+/// Maximum queued messages.
 pub const OUTBOX_FRAMES_MAX: usize = 1_024;
 
-/// Bytes that wait; a message that would exceed them is dropped.
+/// Maximum queued bytes.
 pub const OUTBOX_BYTES_MAX: usize = 8 << 20;
 
-/// Where messages go in. Clones are one; with the last one the connection is closed in order.
+/// The producer end. Clones share the queue. Dropping the last one closes the connection
+/// gracefully.
 #[derive(Clone, Debug)]
 pub struct Outbox {
     queue: async_channel::Sender<Vec<u8>>,
@@ -22,7 +23,7 @@ pub struct Outbox {
     bytes: Arc<AtomicUsize>,
 }
 
-/// Where their frames come out; one for each outbox. It outlives connections.
+/// The single consumer end. It outlives individual connections.
 #[derive(Debug)]
 pub struct Drain {
     queue: async_channel::Receiver<Vec<u8>>,
@@ -51,10 +52,10 @@ impl Outbox {
         self.add(message, 0)
     }
 
-    /// Queues bytes that `last` makes a message of, as [`Message::Part`]s where one frame does not
-    /// hold them. What is longer than the queue is taken all the same, one at a time, whatever short
-    /// ones wait before it: its maker bounds it. False when it was dropped; a part of it may be sent, so that the
-    /// connection has to end.
+    /// Queues `bytes`, split into [`Message::Part`]s if they exceed one frame. `last` builds the
+    /// final message. One payload at a time may exceed the byte limit, even behind short messages,
+    /// so the caller must bound it. Returns false if it was dropped. Some parts may then have been
+    /// queued, so the connection must be closed.
     #[must_use]
     pub fn push_long(&self, bytes: Vec<u8>, last: fn(Vec<u8>) -> Message) -> bool {
         if bytes.len() <= MEMBER_BYTES_MAX {
@@ -91,14 +92,14 @@ impl Outbox {
 }
 
 impl Drain {
-    /// Throws away what waits: after a connection broke, it would only tell what is old.
+    /// Discards queued messages, which are stale after a connection failure.
     pub fn clear(&self) {
         while let Some(frame) = self.try_take() {
             drop(frame);
         }
     }
 
-    /// Nobody can say anything more.
+    /// Whether all producers have been dropped.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.queue.is_closed()

@@ -1,4 +1,4 @@
-//! From what a user types, or a manager tells, to where a socket can go.
+//! Parses and resolves node addresses given by a user or a manager.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,40 +6,34 @@ use std::time::Duration;
 
 use super::{PORT, within};
 
-/// The longest that a name may take to look up.
+/// DNS lookup timeout.
 pub const RESOLVE_MAX: Duration = Duration::from_secs(3);
 
-/// Addresses of one name that are of use; further ones are left out.
+/// Maximum addresses used per name.
 const ADDRESSES_MAX: usize = 4;
 
-/// Why there is no address.
+/// An address resolution error.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// The text has no form of an address.
+    /// Invalid address syntax.
     #[error("invalid address {0:?} (as in 192.168.1.10:2377 or pi-1:2377)")]
     Form(String),
-    /// Nobody knows the name.
+    /// The lookup failed.
     #[error("cannot find a machine named {name}")]
     Unknown {
-        /// The name.
         name: String,
-        /// What the resolver says.
         #[source]
         source: io::Error,
     },
-    /// The resolver does not answer.
+    /// The lookup timed out.
     #[error("cannot find a machine named {name}: no answer within {} s", RESOLVE_MAX.as_secs())]
     Slow {
-        /// The name.
         name: String,
     },
 }
 
-/// The addresses of `host`, `host:port`, an IPv4 or an IPv6 address; the port is [`PORT`] where none
-/// is named. At least one, in the resolver's order.
-///
-/// # Errors
-/// When the text is no address, or the name cannot be looked up within [`RESOLVE_MAX`].
+/// Resolves `host`, `host:port` or an IP address. The port defaults to [`PORT`]. Returns at least
+/// one address, in the resolver's order.
 pub async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     let (host, port) = split(text).ok_or_else(|| ResolveError::Form(text.to_owned()))?;
     if let Ok(ip) = host.parse::<IpAddr>() {
@@ -59,7 +53,6 @@ pub async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     }
 }
 
-/// Host and port of a text.
 fn split(text: &str) -> Option<(&str, u16)> {
     let (host, port) = if let Some(rest) = text.strip_prefix('[') {
         let (host, rest) = rest.split_once(']')?;
@@ -69,7 +62,7 @@ fn split(text: &str) -> Option<(&str, u16)> {
         }
         (host, if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) })
     } else if text.parse::<IpAddr>().is_ok() {
-        // An IPv6 address has colons of its own.
+        // A bare IPv6 address contains colons but no port.
         (text, None)
     } else {
         match text.split_once(':') {
@@ -93,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_ports_are_told_apart() {
+    fn splits_host_and_port() {
         for (text, expected) in [
             ("pi-1", Some(("pi-1", 2377))),
             ("pi-1.lan:99", Some(("pi-1.lan", 99))),
@@ -119,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_need_no_resolver_and_a_bad_text_is_quoted() {
+    fn ip_literals_skip_dns_and_errors_quote_the_input() {
         let found = smol::future::block_on(resolve("[::1]:5")).unwrap();
         assert_eq!(found, ["[::1]:5".parse().unwrap()]);
         let err = smol::future::block_on(resolve("a b")).unwrap_err();

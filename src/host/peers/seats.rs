@@ -1,7 +1,8 @@
-//! How many connections there may be: few of those who have proved nothing, and some of each node.
+//! Connection limits. A `Seat` is a permit, and a `Stranger` is an unauthenticated connection.
+//! There is one small pool for unauthenticated connections and a limit per node.
 //!
-//! Whoever has proved nothing keeps out nobody, whatever he does: where strangers have no seat left, one of them
-//! makes room for the next. At a node's own limit its new connection is closed and the old ones stay: it dials again.
+//! Unauthenticated peers cannot lock others out: when their pool is full, a new connection evicts
+//! an old one. At a node's own limit the new connection is closed instead, and the node redials.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,23 +13,25 @@ use async_channel::{Receiver, Sender};
 
 use crate::base::id::NodeId;
 
-/// Connections at a time whose peer has proved nothing.
+/// Maximum concurrent unauthenticated connections.
 pub(super) const STRANGERS_MAX: usize = 64;
 
-/// Of these, from one address, or from one network of IPv6, in which a machine has as many as it likes.
+/// Maximum unauthenticated connections per IPv4 address or IPv6 /64, in which a host can use any
+/// address.
 pub(super) const STRANGERS_OF_ADDRESS_MAX: usize = 24;
 
-/// Each machine that is known to be a node has as many for itself, so that nobody else can keep it out.
+/// Unauthenticated connections reserved for each known node address, so that others cannot lock
+/// that node out.
 const STRANGERS_OF_NODE: usize = 4;
 
-/// Connections at a time of one node.
+/// Maximum concurrent connections per node.
 pub(super) const OF_NODE_MAX: usize = 32;
 
-/// The same for its users: processes in containers and logs, which last long and have limits of their own.
-/// They must not keep the node itself out.
+/// Separate per-node limit for user calls such as exec and logs. These are long-lived, have their
+/// own limits, and must not lock out the node's own calls.
 pub(super) const OF_USERS_MAX: usize = 384;
 
-/// All seats. Clones are one.
+/// The connection limiter. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct Seats {
     taken: Arc<Mutex<Taken>>,
@@ -36,11 +39,11 @@ pub struct Seats {
 
 #[derive(Debug, Default)]
 struct Taken {
-    /// By number: in the order in which they came.
+    /// Keyed by sequence number, in arrival order.
     strangers: BTreeMap<u64, Stranger>,
-    /// The number of the last one.
+    /// The last sequence number assigned.
     last: u64,
-    /// Where nodes are.
+    /// Known node addresses.
     expected: BTreeSet<IpAddr>,
     nodes: BTreeMap<(NodeId, For), usize>,
 }
@@ -48,11 +51,11 @@ struct Taken {
 #[derive(Debug)]
 struct Stranger {
     address: IpAddr,
-    /// Tells it that its seat is another one's.
+    /// Signals eviction.
     give_up: Sender<()>,
 }
 
-/// One seat; free again when it is dropped.
+/// A connection permit, released on drop.
 #[derive(Debug)]
 pub(super) struct Seat {
     seats: Seats,
@@ -61,12 +64,12 @@ pub(super) struct Seat {
 
 #[derive(Debug)]
 enum Holder {
-    /// Its number, and what tells it to give up.
+    /// The sequence number and the eviction signal.
     Stranger(u64, Receiver<()>),
     Node(NodeId, For),
 }
 
-/// For whom a node calls.
+/// On whose behalf a node calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum For {
     Itself,
@@ -74,12 +77,13 @@ pub(super) enum For {
 }
 
 impl Seats {
-    /// Nodes are at these addresses, as far as is known: one that calls has proved nothing yet.
+    /// Sets the known node addresses. Connections from them still have to authenticate.
     pub fn expect(&self, nodes: BTreeSet<IpAddr>) {
         self.lock().expected = nodes;
     }
 
-    /// A seat for a connection from this address. There is none only where nodes have them all.
+    /// Returns a permit for an unauthenticated connection. Fails only if all permits are reserved
+    /// for nodes.
     pub(super) fn stranger(&self, address: IpAddr) -> Option<Seat> {
         let mut taken = self.lock();
         if !taken.has_own_seat(address) && !taken.make_room(address) {
@@ -102,14 +106,15 @@ impl Taken {
         self.strangers.values().filter(|it| is_meant(it.address)).count()
     }
 
-    /// Whether there is one that is kept for the node at this address.
+    /// Whether a reserved permit is free for this node address.
     fn has_own_seat(&self, address: IpAddr) -> bool {
         self.expected.contains(&address) && self.count(|it| it == address) < STRANGERS_OF_NODE
     }
 
-    /// Sees to it that there is a seat for one more from this address. Who has to go is the oldest one of the address
-    /// that has most: so many from one machine do not drive out the few of others. Who has no more seats than are
-    /// kept for its node neither goes nor counts among its neighbours. False where nobody has to.
+    /// Frees a permit for `address` if necessary. Evicts the oldest connection of the address that
+    /// has the most, so that a flood from one host does not evict others. Addresses within their
+    /// node reservation are neither evicted nor counted towards their network. Returns false if
+    /// nothing can be evicted.
     fn make_room(&mut self, address: IpAddr) -> bool {
         let is_kept = |it: IpAddr| {
             self.expected.contains(&it) && self.count(|other| other == it) <= STRANGERS_OF_NODE
@@ -129,7 +134,7 @@ impl Taken {
     }
 }
 
-/// What counts as one address: a machine of IPv6 has 2^64 of them.
+/// The key for per-address limits: the /64 for IPv6, since one host can use all of it.
 fn network(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
@@ -138,7 +143,7 @@ fn network(address: IpAddr) -> IpAddr {
 }
 
 impl Seat {
-    /// Ends when a stranger has to make room; whoever has proved itself never has to.
+    /// Resolves when the connection is evicted. Never resolves for an authenticated one.
     pub(super) fn given_up(&self) -> impl Future<Output = ()> + use<> {
         let told = match &self.holder {
             Holder::Stranger(_, told) => Some(told.clone()),
@@ -152,8 +157,8 @@ impl Seat {
         }
     }
 
-    /// The peer has proved which node it is: it takes one of that node's seats, if there is one.
-    /// The stranger's is free again.
+    /// Exchanges an unauthenticated permit for one of the authenticated node's permits, if any is
+    /// free.
     pub(super) fn known(self, node: NodeId, what_for: For) -> Option<Self> {
         let seats = self.seats.clone();
         drop(self);
@@ -204,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_few_and_one_address_drives_out_nobody() {
+    fn unauthenticated_flood_does_not_evict_other_addresses() {
         let seats = Seats::default();
         let many = |last| (0..1_000).filter_map(|_| seats.stranger(address(last))).collect();
         let kept = |held: &Vec<Seat>| held.iter().filter(|seat| !has_to_go(seat)).count();
@@ -213,19 +218,19 @@ mod tests {
         assert!(has_to_go(&first[0]) && !has_to_go(&first[999]), "the oldest ones go");
         let others: [Vec<Seat>; 2] = [many(2), many(3)];
         assert_eq!(kept(&first) + kept(&others[0]) + kept(&others[1]), STRANGERS_MAX);
-        // A machine that wants to join is in, and stays.
+        // A joining host gets a permit and keeps it.
         let joins = seats.stranger(address(4)).unwrap();
         first.extend::<Vec<Seat>>(many(1));
         assert!(!has_to_go(&joins));
         assert_eq!(seats.lock().strangers.len(), STRANGERS_MAX);
-        // Nodes take the place of nobody, and nobody takes theirs.
+        // Reserved permits neither evict nor are evicted.
         seats.expect([address(5)].into());
         let own: Vec<Seat> =
             (0..STRANGERS_OF_NODE).filter_map(|_| seats.stranger(address(5))).collect();
         assert_eq!(seats.lock().strangers.len(), STRANGERS_MAX + STRANGERS_OF_NODE);
         first.extend::<Vec<Seat>>(many(1));
         assert_eq!((kept(&own), has_to_go(&joins)), (STRANGERS_OF_NODE, false));
-        // Who has proved itself has no stranger's seat any more, and need not go.
+        // An authenticated connection leaves the pool and cannot be evicted.
         let known = joins.known(NodeId::new(1), For::Itself).unwrap();
         assert!(!has_to_go(&known));
         drop((first, others, own));
@@ -235,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_many_addresses_of_version_6_counts_as_one() {
+    fn ipv6_addresses_in_one_64_share_a_limit() {
         let seats = Seats::default();
         let from = |net: u16, host: u16| {
             seats.stranger(IpAddr::from([0xfd00, 0, 0, net, 0, 0, 0, host])).unwrap()
@@ -244,7 +249,7 @@ mod tests {
         let held: Vec<Seat> = (0..1_000).map(|host| from(1, host)).collect();
         let kept = held.iter().filter(|seat| !has_to_go(seat)).count();
         assert_eq!((kept, has_to_go(&other)), (STRANGERS_OF_ADDRESS_MAX, false));
-        // A node beside it is let in all the same, and has the time that it needs.
+        // A known node in the same /64 is admitted and not evicted.
         seats.expect([IpAddr::from([0xfd00, 0, 0, 1, 0, 0, 0, 0xffff])].into());
         let node = from(1, 0xffff);
         let more: Vec<Seat> = (0..1_000).map(|host| from(1, host)).collect();
@@ -252,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_its_own_seats() {
+    fn each_node_has_its_own_limits() {
         let seats = Seats::default();
         let take = |node, what_for| {
             seats.stranger(address(1)).and_then(|seat| seat.known(NodeId::new(node), what_for))

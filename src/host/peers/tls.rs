@@ -1,7 +1,9 @@
-//! rustls, set up so that names are node ids, roots are the cluster's and no clock is asked.
+//! rustls configuration that identifies peers by node ID, trusts only the cluster's roots and
+//! ignores the clock.
 //!
-//! The verifiers accept what hangs on a trusted root and nothing else. Roles, removal and dates are
-//! looked at after the handshake, by `endpoint`: those refusals are told in words, not as an alert.
+//! The verifiers only check that a certificate chains to a trusted root. `endpoint` checks role,
+//! removal and validity after the handshake, so that those refusals carry a reason instead of a TLS
+//! alert.
 
 use std::sync::Arc;
 
@@ -23,19 +25,19 @@ use rustls::{
 use crate::host::pki::{Credentials, PkiError, Root, Trust, digest_of};
 use crate::model::join_token::RootDigest;
 
-/// What every certificate is called where TLS wants a name and no node is expected.
+/// The server name used when no specific node is expected.
 pub(super) const ANY_NAME: &str = "swarm-manager";
 
-/// Whose certificate a caller accepts.
+/// Which server certificates a client accepts.
 #[derive(Clone, Debug)]
 pub(super) enum Accept {
-    /// Those that hang on a root that is trusted.
+    /// Those that chain to a trusted root.
     Trusted(Trust),
-    /// Those that hang on the root that a join token names.
+    /// Those that chain to the root pinned by a join token.
     Pinned(RootDigest),
 }
 
-/// The settings of a caller. `credentials` is what it proves itself with.
+/// The client configuration, optionally with a client certificate.
 pub(super) fn client(
     accept: Accept,
     credentials: Option<&Credentials>,
@@ -52,20 +54,20 @@ pub(super) fn client(
     })
 }
 
-/// The settings of who answers: it shows its certificate and the roots, so that a machine that
-/// joins finds the one that its token names.
+/// The server configuration. The server presents its roots with its certificate, so that a joining
+/// node can find the one pinned by its token.
 pub(super) fn server(trust: Trust, credentials: &Credentials) -> Result<ServerConfig, Error> {
     let verifier = Verifier { accept: Accept::Trusted(trust), known: known() };
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider(has_aes())))
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own(credentials)?)));
-    // One for each connection: the next one that the same node makes begins with it.
+    // One ticket per connection, which the client's next connection uses.
     config.send_tls13_tickets = 1;
     Ok(config)
 }
 
-/// The root among what a peer shows that has this digest.
+/// Finds the root with this digest among the peer's certificates.
 pub(super) fn pinned(digest: RootDigest, shown: &[CertificateDer<'_>]) -> Result<Root, PkiError> {
     let root = shown.iter().find(|it| digest_of(it) == digest).ok_or(PkiError::OtherRoot)?;
     Root::parse(root.to_vec())
@@ -79,8 +81,8 @@ fn own(credentials: &Credentials) -> Result<CertifiedKey, Error> {
     Ok(CertifiedKey::new(chain.map(|der| CertificateDer::from(der.to_vec())).collect(), key))
 }
 
-/// One key exchange, and the suite that is quick on both ends: all of them are ours. ChaCha20 needs no
-/// help from the processor, which the smaller boards do not give to AES; who has none does not offer it.
+/// Offers one key exchange and the cipher suite that is fastest on both sides, since all peers run
+/// skep. AES is only offered with hardware support, which small boards lack. ChaCha20 needs none.
 fn provider(has_aes: bool) -> CryptoProvider {
     let mut cipher_suites = vec![TLS13_CHACHA20_POLY1305_SHA256];
     if has_aes {
@@ -120,14 +122,15 @@ impl Verifier {
             Accept::Trusted(trust) => trust.verify(leaf),
             Accept::Pinned(digest) => {
                 pinned(*digest, shown).and_then(|root| root.verify(leaf)).map_err(|err| match err {
-                    // It shows the root, perhaps one that was replaced, and does not hang on it.
+                    // The peer presents the root, possibly a replaced one, but does not chain to
+                    // it.
                     PkiError::Untrusted => PkiError::OtherRoot,
                     other => other,
                 })
             }
         };
         verified.map(|_verified| ()).map_err(|err| match err {
-            // Its alert says so to the other side, too.
+            // The resulting TLS alert also informs the peer.
             PkiError::Untrusted => CertificateError::UnknownIssuer.into(),
             PkiError::Malformed { .. } => CertificateError::BadEncoding.into(),
             PkiError::OtherRoot | PkiError::Make { .. } | PkiError::RequestSignature => {
@@ -184,7 +187,7 @@ impl ServerCertVerifier for Verifier {
 }
 
 impl ClientCertVerifier for Verifier {
-    /// A machine that joins has none.
+    /// A joining node has no certificate yet.
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -246,7 +249,7 @@ mod tests {
         Credentials::new(key, certificate, vec![authority.root().clone()], Wall(0)).unwrap()
     }
 
-    /// What two nodes agree on, of which these have instructions for AES.
+    /// The negotiated suite, given whether each side has AES instructions.
     fn agreed(caller: bool, answerer: bool) -> Option<CipherSuite> {
         let credentials = credentials();
         let accept = Accept::Trusted(Trust::new(credentials.roots().to_vec()).unwrap());
@@ -278,13 +281,13 @@ mod tests {
     }
 
     #[test]
-    fn aes_is_spoken_where_both_processors_have_it() {
+    fn aes_is_used_only_if_both_cpus_support_it() {
         let (aes, chacha) =
             (CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
         let board_or_server = [(true, true), (true, false), (false, true), (false, false)];
         let agreed = board_or_server.map(|(caller, answerer)| agreed(caller, answerer));
         assert_eq!(agreed, [aes, chacha, chacha, chacha].map(Some));
-        // And what nodes really offer is that of this processor.
+        // The real configuration follows this CPU's features.
         let credentials = credentials();
         let trust = Trust::new(credentials.roots().to_vec()).unwrap();
         let config = server(trust, &credentials).unwrap();

@@ -1,4 +1,4 @@
-//! The cluster's root with its key: what managers issue certificates with.
+//! The cluster's certificate authority, which managers use to issue node certificates.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::model::validity::{NO_END, Validity};
 /// The common name of every root (swarmkit `ca/certificates.go`).
 const ROOT_NAME: &str = "swarm-ca";
 
-/// A root and its key.
+/// A root certificate and its private key.
 pub struct Authority {
     root: Root,
     key: NodeKey,
@@ -27,11 +27,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// A new root for a cluster. Its life begins at `not_before` and has no end: a board that
-    /// thinks it is 1970 must not make one that is dead for everybody else.
-    ///
-    /// # Errors
-    /// When the kernel gives no random numbers.
+    /// Generates a root CA that is valid from `not_before` and never expires. Otherwise a board
+    /// whose clock says 1970 would create one that has already expired for all other nodes.
     pub fn generate(cluster: ClusterId, not_before: Wall) -> Result<Self, PkiError> {
         let key = NodeKey::generate()?;
         let pair = key.pair()?;
@@ -42,7 +39,7 @@ impl Authority {
         Self::from_parts(certificate.der().to_vec(), key)
     }
 
-    /// From the parts that the log keeps.
+    /// Restores an authority from the certificate and key stored in the Raft log.
     ///
     /// # Errors
     /// When the bytes are not a root of a cluster.
@@ -54,22 +51,19 @@ impl Authority {
         Ok(authority)
     }
 
-    /// The root, to be trusted and to be told to others.
+    /// The root certificate.
     #[must_use]
     pub const fn root(&self) -> &Root {
         &self.root
     }
 
-    /// The root's key. Whoever has it can be any node.
+    /// The root's private key. Its holder can impersonate any node.
     #[must_use]
     pub const fn key(&self) -> &NodeKey {
         &self.key
     }
 
     /// Issues a certificate (DER) for the key of `request`.
-    ///
-    /// # Errors
-    /// When the kernel gives no random numbers.
     pub fn issue(
         &self,
         request: &Request,
@@ -102,7 +96,7 @@ impl Authority {
         Ok(issued.map_err(|err| made("a certificate", &err))?.der().to_vec())
     }
 
-    /// Refuses a key that is another root's: what it signed, nobody would accept.
+    /// Rejects a key that does not match the root, since its certificates would not verify.
     fn check_key(&self) -> Result<(), PkiError> {
         let request = Request::parse(&self.key.request()?)?;
         let validity = Validity { not_before: Wall(0), not_after: NO_END };
@@ -115,13 +109,13 @@ impl Authority {
 }
 
 impl fmt::Debug for Authority {
-    /// Without the key.
+    /// Omits the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Authority").field("root", &self.root).finish_non_exhaustive()
     }
 }
 
-/// The organizational unit that tells a role (swarmkit `ca/config.go`).
+/// The organizational unit that encodes a role (swarmkit `ca/config.go`).
 pub(super) const fn unit(role: Role) -> &'static str {
     match role {
         Role::Manager => "swarm-manager",
@@ -148,9 +142,9 @@ fn serial() -> Result<SerialNumber, PkiError> {
     Ok(SerialNumber::from_slice(&(random >> 1 | 1).to_be_bytes()))
 }
 
-/// Sets a life. Certificates hold whole seconds.
+/// Sets the validity period. Certificates store whole seconds.
 fn set_life(params: &mut CertificateParams, validity: Validity) {
-    // The library's type of dates is not ours to name.
+    // Add to an epoch value, because rcgen's date type cannot be named here.
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + Duration::from_micros(validity.not_before.min(NO_END).0);
     params.not_after = epoch + Duration::from_micros(validity.not_after.min(NO_END).0);
@@ -178,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_says_who_and_until_when() {
+    fn certificate_carries_identity_and_validity() {
         let authority = authority();
         let validity = Validity::from_base(START, CERTIFICATE_LIFE);
         for role in [Role::Manager, Role::Worker] {
@@ -205,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_trusted_root_has_issued_is_accepted() {
+    fn only_certificates_of_trusted_roots_are_accepted() {
         let (old, new) = (authority(), authority());
         let stranger = Authority::generate(ClusterId::new(8), START).unwrap();
         let validity = Validity::from_base(START, CERTIFICATE_LIFE);
@@ -215,9 +209,9 @@ mod tests {
         assert!(trust.verify(&by_old).is_ok());
         assert_eq!(trust.verify(&by_new), Err(PkiError::Untrusted));
         assert_eq!(trust.verify(&by_stranger), Err(PkiError::Untrusted));
-        // A root is no node.
+        // A root certificate is not a valid node certificate.
         assert_eq!(trust.verify(old.root().der()), Err(PkiError::Untrusted));
-        // Both, and then the new one alone: a rotation.
+        // Rotation: trust both roots, then only the new one.
         trust.set_roots(vec![new.root().clone(), old.root().clone()]).unwrap();
         assert!(trust.verify(&by_old).is_ok() && trust.verify(&by_new).is_ok());
         trust.clone().set_roots(vec![new.root().clone()]).unwrap();
@@ -234,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_no_node_has_is_refused() {
+    fn invalid_subject_is_rejected() {
         let authority = authority();
         let request = NodeKey::generate().unwrap().request().unwrap();
         let request = Request::parse(&request).unwrap();
@@ -259,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_or_cut_certificate_is_refused() {
+    fn modified_or_truncated_certificate_is_rejected() {
         let authority = authority();
         let validity = Validity::from_base(START, CERTIFICATE_LIFE);
         let whole = issue(&authority, Role::Worker, validity);
@@ -273,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_comes_back_from_its_parts_and_not_with_another_key() {
+    fn from_parts_requires_the_matching_key() {
         let first = authority();
         let (der, key) = (first.root().der().to_vec(), first.key().clone());
         let again = Authority::from_parts(der.clone(), key).unwrap();

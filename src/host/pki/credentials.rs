@@ -1,4 +1,4 @@
-//! What a node proves itself with, and the file that keeps it.
+//! A node's credentials and the file that persists them.
 
 use std::path::{Path, PathBuf};
 
@@ -12,16 +12,16 @@ use crate::model::node::Role;
 use crate::model::validity::Held;
 use crate::model::wire::{Frame, Kind};
 
-/// Version of the open file.
+/// File version with a plaintext private key.
 const OPEN: u16 = 1;
 
-/// Version of the file whose private key is sealed.
+/// File version with an encrypted (sealed) private key.
 const SEALED: u16 = 2;
 
 const PURPOSE: &[u8] = b"skep node key 1";
 
-/// A node's key, the certificate of it, and the roots that the node trusts. One file, so that a
-/// crash cannot leave a key with another key's certificate.
+/// A node's private key, certificate and trusted roots. They share one file, so that a crash cannot
+/// leave a mismatched key and certificate.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     key: NodeKey,
@@ -31,25 +31,21 @@ pub struct Credentials {
     verified: Verified,
 }
 
-/// Why the file cannot be used.
+/// An error reading or writing the credentials file.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// It cannot be read or written.
     #[error("cannot use the node's certificate")]
     Ledger(#[from] LedgerError),
-    /// It is whole, but what it holds does not belong together.
+    /// The file is intact, but its key, certificate and roots do not match.
     #[error("{} holds no certificate of this node (leave the swarm and join again)", path.display())]
     Unusable {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: PkiError,
     },
-    /// Its private key is sealed, and nothing here opens it.
+    /// The private key is sealed, and no available secret decrypts it.
     #[error("the key in {} is sealed, and node/vault does not hold what opens it (leave the swarm and join again)", path.display())]
     Sealed {
-        /// The file.
         path: PathBuf,
     },
 }
@@ -62,28 +58,28 @@ struct File<K> {
     received: Wall,
 }
 
-/// The file as it was found.
+/// The decoded credentials file.
 enum Kept {
     Open(File<Vec<u8>>),
-    /// The certificate stands beside the key, and is bound to it.
+    /// The certificate is in plaintext and is bound to the sealed key.
     Sealed(File<Sealed>),
 }
 
-/// What anybody may read of the file.
+/// The part of the file that can be read without the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shown {
-    /// Whom the certificate names.
+    /// The verified certificate.
     pub verified: Verified,
     /// The private key is sealed.
     pub sealed: bool,
 }
 
 impl Credentials {
-    /// Puts together what belongs together. `received` is what the system's clock said when the
-    /// certificate came.
+    /// Validates and combines the parts. `received` is the system time at which the certificate
+    /// arrived.
     ///
     /// # Errors
-    /// When the certificate is not of this key, or none of the roots has issued it.
+    /// The certificate does not match the key, or none of the roots issued it.
     pub fn new(
         key: NodeKey,
         certificate: Vec<u8>,
@@ -99,30 +95,31 @@ impl Credentials {
         Ok(Self { key, certificate, roots, received, verified })
     }
 
-    /// The same with other roots.
+    /// Returns a copy with different roots.
     ///
     /// # Errors
-    /// When none of them has issued the certificate.
+    /// None of the roots issued the certificate.
     pub fn trusting(&self, roots: Vec<Root>) -> Result<Self, PkiError> {
         Self::new(self.key.clone(), self.certificate.clone(), roots, self.received)
     }
 
-    /// The same, showing other roots.
+    /// Returns a copy with different roots, without validation.
     #[cfg(test)]
     pub(crate) fn with_roots(&self, roots: Vec<Root>) -> Self {
         Self { roots, ..self.clone() }
     }
 
-    /// Where they are kept: only the owner may read the file.
+    /// Path of the credentials file, which only its owner can read.
     #[must_use]
     pub fn path(data_root: &Path) -> PathBuf {
         data_root.join("node/certificate")
     }
 
-    /// Reads them; `None` when the node has none. `secret` is what may have sealed them.
+    /// Reads the credentials, decrypting a sealed key with `secret`. Returns `None` if there are
+    /// none.
     ///
     /// # Errors
-    /// When the file cannot be read or opened, or what it holds does not belong together.
+    /// The file cannot be read or decrypted, or its parts do not match.
     pub fn read(
         data_root: &Path,
         secret: Option<&Secret>,
@@ -146,10 +143,7 @@ impl Credentials {
         whole().map(Some).map_err(|source| CredentialsError::Unusable { path, source })
     }
 
-    /// Whom they name, also where the key is sealed; `None` when the node has none.
-    ///
-    /// # Errors
-    /// When the file cannot be read, or what it holds does not belong together.
+    /// Reads the identity without decrypting the key. Returns `None` if there are no credentials.
     pub fn shown(data_root: &Path) -> Result<Option<Shown>, CredentialsError> {
         let path = Self::path(data_root);
         let (certificate, roots, sealed) = match load(&path)? {
@@ -165,11 +159,11 @@ impl Credentials {
         }
     }
 
-    /// Makes them durable, in place of those that were there. `secret` seals the key of a manager; a
-    /// worker's is open always: nobody could unlock it.
+    /// Durably replaces the stored credentials. `secret` seals a manager's key. A worker's key is
+    /// never sealed, because a worker cannot be unlocked.
     ///
     /// # Errors
-    /// When the file cannot be written; then those that were there are still there.
+    /// The write failed. The previous credentials are then unchanged.
     pub fn write(&self, data_root: &Path, secret: Option<&Secret>) -> Result<(), CredentialsError> {
         let (certificate, received) = (self.certificate.clone(), self.received);
         let roots = self.roots.iter().map(|root| root.der().to_vec()).collect();
@@ -188,10 +182,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Seals what is kept, or opens it for good; what is so already is left as it is.
-    ///
-    /// # Errors
-    /// When the file cannot be read, opened or written.
+    /// Seals or unseals the stored key. Idempotent.
     pub fn reseal(
         data_root: &Path,
         secret: Option<&Secret>,
@@ -207,7 +198,6 @@ impl Credentials {
         Ok(())
     }
 
-    /// The key.
     #[must_use]
     pub const fn key(&self) -> &NodeKey {
         &self.key
@@ -219,26 +209,25 @@ impl Credentials {
         &self.certificate
     }
 
-    /// The roots.
     #[must_use]
     pub fn roots(&self) -> &[Root] {
         &self.roots
     }
 
-    /// What the system's clock said when the certificate came.
+    /// The system time at which the certificate arrived.
     #[must_use]
     pub const fn received(&self) -> Wall {
         self.received
     }
 
-    /// What `model::validity` wants to know, to say when they are to be renewed. `elapsed` is how long
-    /// this process has had them.
+    /// The input for the renewal decision in `model::validity`. `elapsed` is how long this process
+    /// has held the credentials.
     #[must_use]
     pub const fn held(&self, elapsed: Span) -> Held {
         Held { validity: self.verified.validity, received: self.received, elapsed }
     }
 
-    /// Whom the certificate names, and its life.
+    /// The certificate's identity and validity period.
     #[must_use]
     pub const fn verified(&self) -> Verified {
         self.verified
@@ -270,7 +259,7 @@ mod tests {
     use crate::model::validity::{CERTIFICATE_LIFE, Validity};
 
     #[test]
-    fn the_file_is_frozen() {
+    fn file_encoding_is_frozen() {
         let file = File {
             key: vec![1, 2],
             certificate: vec![3],
@@ -332,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_come_back_whole_and_only_the_owner_may_read_them() {
+    fn credentials_round_trip_with_mode_0600() {
         let dir = std::env::temp_dir().join(format!("skep-credentials-{}", std::process::id()));
         std::fs::create_dir_all(dir.join("node")).unwrap();
         assert!(Credentials::read(&dir, None).unwrap().is_none());

@@ -1,8 +1,7 @@
-//! Just enough DER (X.690) to read what certificates and requests of nodes say.
+//! A minimal DER (X.690) parser for node certificates and certificate requests.
 //!
-//! Not a verifier: `webpki` checks certificates before they are read here. Every length is checked
-//! against the bytes that are there; what has an unexpected tag is an error, nothing is skipped
-//! that is not named.
+//! It does not verify signatures, which is done by `webpki`. Every length is bounds-checked, an
+//! unexpected tag is an error, and fields are only skipped explicitly.
 
 use std::ops::RangeInclusive;
 
@@ -21,8 +20,8 @@ const SET: u8 = 0x31;
 /// `[0]`, constructed: a certificate's version, a request's attributes.
 const CONTEXT_0: u8 = 0xa0;
 
-/// An `AlgorithmIdentifier` and the head of the bit string, for an uncompressed point on P-256
-/// (RFC 5480 section 2): what every key of a node begins with.
+/// The `AlgorithmIdentifier` and bit string header of an uncompressed P-256 point (RFC 5480 section
+/// 2). Every node key starts with this.
 const P256_HEAD: [u8; 24] = [
     0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48,
     0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
@@ -31,14 +30,14 @@ const P256_HEAD: [u8; 24] = [
 /// Bytes of an uncompressed point on P-256.
 pub(super) const POINT_BYTES: usize = 65;
 
-/// What a certificate says.
+/// The parsed subject and validity of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Told {
     pub(super) subject: Subject,
     pub(super) validity: Validity,
 }
 
-/// The three names of a subject; empty where there is none.
+/// A subject's CN, O and OU. Missing attributes are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Subject {
     pub(super) common_name: String,
@@ -49,7 +48,7 @@ pub(super) struct Subject {
 /// A certificate request, its signature not checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RawRequest<'a> {
-    /// What is signed.
+    /// The signed bytes.
     pub(super) signed: &'a [u8],
     /// The public key: a point on P-256.
     pub(super) point: &'a [u8; POINT_BYTES],
@@ -70,7 +69,7 @@ pub(super) fn certificate(bytes: &[u8]) -> Option<Told> {
     Some(Told { subject, validity })
 }
 
-/// The key that a certificate is for: a point on P-256.
+/// Extracts a certificate's public key, a P-256 point.
 pub(super) fn point(bytes: &[u8]) -> Option<&[u8; POINT_BYTES]> {
     let mut signed = Reader(bytes).nested(SEQUENCE)?.nested(SEQUENCE)?;
     signed.value(CONTEXT_0)?;
@@ -130,7 +129,7 @@ fn subject(mut names: Reader<'_>) -> Option<Subject> {
             [0x55, 0x04, 0x0b] => &mut subject.unit,
             _ => return None,
         };
-        // Two of a kind: nobody here has made this.
+        // skep never issues a duplicate attribute.
         if !field.is_empty() {
             return None;
         }
@@ -139,7 +138,7 @@ fn subject(mut names: Reader<'_>) -> Option<Subject> {
     Some(subject)
 }
 
-/// What is left to be read.
+/// The remaining input.
 #[derive(Clone, Copy)]
 struct Reader<'a>(&'a [u8]);
 
@@ -157,7 +156,7 @@ impl<'a> Reader<'a> {
                 let (length, rest) = rest.split_first_chunk::<2>()?;
                 (usize::from(u16::from_be_bytes(*length)), rest)
             }
-            // More than 64 KiB, or of no definite length: not for here.
+            // Lengths above 64 KiB and indefinite lengths are not supported.
             _ => return None,
         };
         let (value, rest) = rest.split_at_checked(length)?;
@@ -191,7 +190,7 @@ impl<'a> Reader<'a> {
         let hour = digits(&[h0, h1], 0..=23)?;
         let minute = digits(&[i0, i1], 0..=59)?;
         let second = digits(&[s0, s1], 0..=59)?;
-        // Before 1970 is 1970.
+        // Clamp dates before 1970.
         let days = days(year, month, day).unwrap_or(0);
         Some(Wall((((days * 24 + hour) * 60 + minute) * 60 + second) * 1_000_000))
     }

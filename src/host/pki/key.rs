@@ -1,4 +1,4 @@
-//! A node's key pair and the request for a certificate of it.
+//! A node's key pair and certificate signing request (CSR).
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use super::{PkiError, der};
 use crate::base::id::NodeId;
 
-/// The largest request that is looked at, in bytes; a node's own has some 250.
+/// Maximum CSR size in bytes. A node's CSR is about 250.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
 /// A private key (ECDSA P-256), as PKCS#8.
@@ -20,35 +20,27 @@ pub struct NodeKey {
 }
 
 impl NodeKey {
-    /// A new one.
-    ///
-    /// # Errors
-    /// When the kernel gives no random numbers.
+    /// Generates a new key.
     pub fn generate() -> Result<Self, PkiError> {
         let pair =
             KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|err| made("a key", &err))?;
         Ok(Self { pkcs8: pair.serialize_der() })
     }
 
-    /// From what [`Self::pkcs8`] gave.
-    ///
-    /// # Errors
-    /// When the bytes are no such key.
+    /// Parses the output of [`Self::pkcs8`].
     pub fn from_pkcs8(pkcs8: Vec<u8>) -> Result<Self, PkiError> {
         let key = Self { pkcs8 };
         key.pair().map(|_pair| key)
     }
 
-    /// The key's bytes. Whoever has them is this node.
+    /// The private key. Its holder can impersonate this node.
     #[must_use]
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
 
-    /// A request for a certificate (PKCS#10, DER). It names nobody: who a node is, the manager says.
-    ///
-    /// # Errors
-    /// When it cannot be signed.
+    /// Creates a CSR (PKCS#10, DER). The subject is empty, because the manager assigns the
+    /// identity.
     pub fn request(&self) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -65,23 +57,23 @@ impl NodeKey {
 }
 
 impl fmt::Debug for NodeKey {
-    /// Without the key.
+    /// Omits the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NodeKey")
     }
 }
 
-/// A request whose sender holds the key that it names. Nothing else of it counts.
+/// A CSR with verified proof of possession. Only its public key is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     point: [u8; der::POINT_BYTES],
 }
 
 impl Request {
-    /// Reads and checks a request.
+    /// Parses a CSR and verifies its signature.
     ///
     /// # Errors
-    /// When it is no request for an ECDSA P-256 key, or another key has signed it.
+    /// The CSR is malformed, is not for an ECDSA P-256 key, or was signed by another key.
     pub fn parse(bytes: &[u8]) -> Result<Self, PkiError> {
         let raw = (bytes.len() <= REQUEST_BYTES_MAX).then(|| der::request(bytes)).flatten();
         let raw = raw.ok_or(PkiError::Malformed { what: "certificate request" })?;
@@ -91,8 +83,8 @@ impl Request {
         Ok(Self { point: *raw.point })
     }
 
-    /// The id of the node that joins with this key. Nobody chooses one, so nobody can ask for another
-    /// node's; who asks again with the same key is the same node.
+    /// The node ID, derived from the public key. A joining node therefore cannot claim another
+    /// node's ID, and a retry with the same key gets the same ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         let hash = digest(&SHA256, &self.point);
@@ -133,12 +125,12 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_changed_or_cut_is_refused() {
+    fn modified_or_truncated_request_is_rejected() {
         let request = NodeKey::generate().unwrap().request().unwrap();
         for place in 0..request.len() {
             let mut changed = request.clone();
             changed[place] ^= 1;
-            // What names the algorithm of the signature is not looked at: there is only one.
+            // The signature algorithm field is ignored, since only one is supported.
             if let Ok(parsed) = Request::parse(&changed) {
                 assert_eq!(Ok(parsed), Request::parse(&request), "{place}");
                 assert!(changed[..place].windows(4).any(|it| it == [0x2a, 0x86, 0x48, 0xce]));
@@ -146,7 +138,7 @@ mod tests {
             assert!(Request::parse(&request[..place]).is_err(), "{place}");
         }
         assert!(Request::parse(&[request.clone(), vec![0]].concat()).is_err());
-        // The other node's key with one's own signature.
+        // Another node's public key with this node's signature.
         let other = NodeKey::generate().unwrap().request().unwrap();
         let (mine, theirs) = (Request::parse(&request).unwrap(), Request::parse(&other).unwrap());
         let at = request.windows(65).position(|it| it == mine.point).unwrap();
@@ -156,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_refused() {
+    fn invalid_key_is_rejected() {
         for bytes in [Vec::new(), vec![0; 64], NodeKey::generate().unwrap().request().unwrap()] {
             assert!(matches!(NodeKey::from_pkcs8(bytes), Err(PkiError::Malformed { .. })));
         }

@@ -1,14 +1,13 @@
-//! The cluster's trust: its root, the nodes' keys and certificates, and how one is verified.
+//! The cluster's PKI: root CA, node keys and certificates, and their verification.
 //!
-//! Certificates are made with `rcgen` and their chains verified with `webpki`; what no chain tells
-//! (node, role, cluster, dates) is read by [`der`] from certificates that were verified before. How
-//! long one is good for is `model::validity`'s business: nothing here asks a clock. Whoever holds a
-//! root's key can be any node, so it is kept sealed in the log, on managers only.
+//! `rcgen` creates certificates and `webpki` verifies their chains. [`der`] parses node, role,
+//! cluster and dates. Expiry is decided in `model::validity`, so this module never reads a clock.
+//! The root key can impersonate any node, so it is stored sealed in the Raft log, on managers only.
 //!
-//! **Invariant:** a certificate names one node of one cluster in one role (CN, O, OU), hangs on a
-//! root that is trusted here, and is for an ECDSA P-256 key.
-//! **Invariant:** several roots may be trusted at once, and each alone is enough: so a root is
-//! replaced by trusting the new one everywhere, issuing anew, and forgetting the old one.
+//! **Invariant:** a certificate names one node, cluster and role (CN, O, OU), chains to a trusted
+//! root, and has an ECDSA P-256 key. **Invariant:** several roots may be trusted at once, and any
+//! one suffices. A root is rotated by trusting the new one everywhere, reissuing certificates, and
+//! dropping the old one.
 
 mod authority;
 mod credentials;
@@ -23,30 +22,29 @@ pub use self::key::{NodeKey, Request};
 pub(crate) use self::trust::digest_of;
 pub use self::trust::{Root, Trust, Verified};
 
-/// Why something of the cluster's trust cannot be made or is not accepted.
+/// An error creating or verifying a key or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
-    /// Making a key, a request or a certificate failed.
+    /// Creating a key, request or certificate failed.
     #[error("cannot make {what}: {why}")]
     Make {
-        /// What was being made.
         what: &'static str,
-        /// What the library says.
+        /// The library's error message.
         why: String,
     },
-    /// Bytes that should be a key, a request or a certificate are none.
+    /// A key, request or certificate is malformed.
     #[error("not a usable {what}")]
     Malformed {
-        /// What they should be.
+        /// The expected kind of object.
         what: &'static str,
     },
     /// The request is not signed by the key that it names.
     #[error("the certificate request is not signed by its own key")]
     RequestSignature,
-    /// No root that is trusted here has signed it.
+    /// The certificate does not chain to a trusted root.
     #[error("the certificate is of another cluster")]
     Untrusted,
-    /// Nothing is signed by the root that the join token names.
+    /// The certificate does not chain to the root pinned by the join token.
     #[error("the join token is of another cluster")]
     OtherRoot,
 }

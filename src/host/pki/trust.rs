@@ -1,4 +1,4 @@
-//! Whom this node trusts: the roots, who was removed, and who is no manager any more. Shared by all its connections.
+//! The node's trust store: root CAs, removed nodes and demoted managers. Shared by all connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -18,7 +18,7 @@ use crate::model::node::Role;
 use crate::model::peer::PeerIdentity;
 use crate::model::validity::Validity;
 
-/// The largest certificate that is looked at, in bytes; a node's has some 500.
+/// Maximum certificate size in bytes. A node's certificate is about 500.
 const CERTIFICATE_BYTES_MAX: usize = 4 << 10;
 
 /// A root certificate of a cluster.
@@ -32,19 +32,15 @@ pub struct Root {
 /// A certificate whose chain is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// Whom it names.
     pub identity: PeerIdentity,
-    /// Its life, which nobody has judged yet.
+    /// The validity period, not yet checked against a clock.
     pub validity: Validity,
-    /// The root that has issued it.
+    /// The issuing root.
     pub root: RootDigest,
 }
 
 impl Root {
     /// Reads a root (DER).
-    ///
-    /// # Errors
-    /// When the bytes are no certificate of a cluster's root.
     pub fn parse(der: Vec<u8>) -> Result<Self, PkiError> {
         const MALFORMED: PkiError = PkiError::Malformed { what: "root certificate" };
         if der.len() > CERTIFICATE_BYTES_MAX
@@ -69,23 +65,23 @@ impl Root {
         digest_of(&self.der)
     }
 
-    /// Whose root it is.
+    /// The cluster that this root belongs to.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Its life; nobody judges it.
+    /// The validity period. It is not enforced.
     #[must_use]
     pub const fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// Verifies that this root has issued a certificate, and reads it. Its dates are told, not
-    /// judged.
+    /// Verifies that this root issued the certificate, and parses it. The validity period is
+    /// returned but not checked.
     ///
     /// # Errors
-    /// When the root has not, or when it names no node of the root's cluster.
+    /// This root did not issue it, or it does not name a node of the root's cluster.
     pub fn verify(&self, certificate: &[u8]) -> Result<Verified, PkiError> {
         const MALFORMED: PkiError = PkiError::Malformed { what: "certificate" };
         if certificate.len() > CERTIFICATE_BYTES_MAX {
@@ -96,7 +92,7 @@ impl Root {
         let told = der::certificate(certificate).ok_or(MALFORMED)?;
         let root = CertificateDer::from(&self.der[..]);
         let anchor = anchor_from_trusted_cert(&root).map_err(|_why| MALFORMED)?;
-        // The library wants a time; at its first moment every certificate is valid.
+        // webpki requires a time. Use `not_before`, at which every certificate is valid.
         let first = Duration::from_micros(told.validity.not_before.0);
         leaf.verify_for_usage(
             &[webpki::ring::ECDSA_P256_SHA256],
@@ -131,8 +127,7 @@ pub(crate) fn digest_of(der: &[u8]) -> RootDigest {
     RootDigest(bytes)
 }
 
-/// Whom a node trusts. Clones are one: what is changed here counts for every connection's next
-/// look.
+/// A node's trust store. Clones share state, so a change applies to every connection's next check.
 #[derive(Clone, Debug)]
 pub struct Trust {
     state: Arc<RwLock<State>>,
@@ -146,7 +141,7 @@ struct State {
 }
 
 impl Trust {
-    /// Trusts these roots and has nobody removed.
+    /// Creates a store with these roots and no removed nodes.
     ///
     /// # Errors
     /// As [`Self::set_roots`].
@@ -156,35 +151,35 @@ impl Trust {
         Ok(Self { state: Arc::new(RwLock::new(state)) })
     }
 
-    /// The roots; the first is the one that issues.
+    /// The trusted roots. The first issues new certificates.
     #[must_use]
     pub fn roots(&self) -> Vec<Root> {
         self.read(|state| state.roots.clone())
     }
 
-    /// Trusts these roots and no others, from now on.
+    /// Replaces the trusted roots.
     ///
     /// # Errors
-    /// When there is none, there are more than [`ROOTS_MAX`], or one is another cluster's.
+    /// The list is empty, is longer than [`ROOTS_MAX`], or contains another cluster's root.
     pub fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
         check(&roots, self.read(|state| state.roots.first().map(Root::cluster)))?;
         self.write(|state| state.roots = roots);
         Ok(())
     }
 
-    /// The nodes that were removed, from now on: whatever their certificates say.
+    /// Replaces the set of removed nodes, which are refused regardless of their certificates.
     pub fn set_removed(&self, removed: BTreeSet<NodeId>) {
         if self.read(|state| state.removed != removed) {
             self.write(|state| state.removed = removed);
         }
     }
 
-    /// This node was removed, too.
+    /// Adds a node to the removed set.
     pub fn add_removed(&self, node: NodeId) {
         self.write(|state| state.removed.extend([node]));
     }
 
-    /// The nodes that were removed, at most that many.
+    /// Returns up to `most` removed nodes.
     #[must_use]
     pub fn removed(&self, most: usize) -> Vec<NodeId> {
         self.read(|state| state.removed.iter().copied().take(most).collect())
@@ -196,27 +191,28 @@ impl Trust {
         self.read(|state| state.removed.contains(&node))
     }
 
-    /// The nodes that are no managers, by a store that was that far then. From now on they make no
-    /// manager's call with a certificate that is older than that.
+    /// Sets the nodes that are workers, each with the store time as of which that is known. Their
+    /// certificates issued up to that time no longer authorise manager calls.
     ///
-    /// One that is younger counts: this store may be behind, and that node lead by now.
+    /// A newer certificate is accepted, because this store may be behind and that node may be the
+    /// leader by now.
     pub fn set_workers(&self, workers: BTreeMap<NodeId, Wall>) {
         if self.read(|state| state.workers != workers) {
             self.write(|state| state.workers = workers);
         }
     }
 
-    /// Whether a node was a manager when its certificate was issued, and is none any more.
+    /// Whether the node is known to be a worker as of `issued` or later.
     #[must_use]
     pub fn is_demoted(&self, node: NodeId, issued: Wall) -> bool {
         self.read(|state| state.workers.get(&node).is_some_and(|since| issued <= *since))
     }
 
-    /// Verifies that a root that is trusted has issued a certificate. Neither its dates nor the
-    /// removal list are judged: those refusals can be told to the peer in words.
+    /// Verifies that a trusted root issued the certificate. Expiry and removal are not checked
+    /// here, so that the caller can refuse the peer with a reason.
     ///
     /// # Errors
-    /// When none has, or when it names no node of the cluster.
+    /// No trusted root issued it, or it does not name a node of the cluster.
     pub fn verify(&self, certificate: &[u8]) -> Result<Verified, PkiError> {
         let mut found = Err(PkiError::Untrusted);
         for root in self.roots() {

@@ -1,15 +1,15 @@
-//! What to do where the kernel has its memory controller off, as Raspberry Pi OS boots it.
+//! Advice for enabling the memory cgroup controller, which Raspberry Pi OS disables by default.
 
 use std::fs;
 use std::path::Path;
 
-/// The word that turns it on.
+/// The kernel parameter that enables the controller.
 const ON: &str = "cgroup_enable=memory";
 
-/// Where the Raspberry Pi's firmware reads the kernel's command line: of today, and until Debian 11.
+/// The Raspberry Pi firmware's kernel command line file: the current path, and the one up to Debian 11.
 const FIRMWARE_FILES: [&str; 2] = ["boot/firmware/cmdline.txt", "boot/cmdline.txt"];
 
-/// Says it, from the files below `root`, which is `/` but in tests.
+/// Chooses the advice from the files under `root`, which is `/` except in tests.
 pub(super) fn advice(root: &Path) -> String {
     let read = |name: &str| fs::read_to_string(root.join(name)).unwrap_or_default();
     let has_word = |text: &str| text.split_whitespace().any(|word| word == ON);
@@ -19,7 +19,7 @@ pub(super) fn advice(root: &Path) -> String {
         _ if has_word(&read("proc/cmdline")) => {
             "this kernel was built without it (CONFIG_MEMCG)".to_owned()
         }
-        // Further lines are not read, which is what `tee -a` makes.
+        // The firmware reads only the first line, so a line appended with `tee -a` has no effect.
         Some(name) if has_word(read(name).lines().next().unwrap_or_default()) => {
             "reboot: it is turned on from then on".to_owned()
         }
@@ -34,7 +34,7 @@ pub(super) fn advice(root: &Path) -> String {
 mod tests {
     use super::*;
 
-    /// A made-up machine with these files.
+    /// Returns the advice for a fake root with these files.
     fn said(name: &str, files: &[(&str, &str)]) -> String {
         let root = std::env::temp_dir().join(format!("skep-memory-{}-{name}", std::process::id()));
         for (path, text) in files {
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raspberry_pi_is_told_its_file() {
+    fn advice_names_the_cmdline_file_on_a_raspberry_pi() {
         let model = ("proc/device-tree/model", "Raspberry Pi 4 Model B Rev 1.4\0");
         let off = ("proc/cmdline", "cgroup_disable=memory console=tty1 rootwait\n");
         let new = ("boot/firmware/cmdline.txt", "console=tty1 rootwait\n");
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn another_machine_is_told_the_word_alone() {
+    fn advice_names_only_the_parameter_elsewhere() {
         let off = ("proc/cmdline", "quiet cgroup_disable=memory\n");
         assert_eq!(
             said("other", &[off]),

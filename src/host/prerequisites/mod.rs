@@ -1,7 +1,8 @@
-//! What a machine must have before a daemon can work on it, and what to do where it has not.
+//! Checks the host's prerequisites for running a daemon, and suggests fixes.
 //!
-//! What can be tried is tried, with the daemon's own calls and rules, in namespaces that end with the
-//! look: a kernel's configuration tells less. Nothing on the machine is changed by it.
+//! Where possible, features are probed with the daemon's own calls and rules in temporary
+//! namespaces, which is more reliable than reading the kernel configuration. The checks do not
+//! change the host.
 
 mod memory;
 
@@ -22,39 +23,37 @@ use super::systemd;
 use crate::base::chain;
 use crate::base::units::human_size;
 
-/// The oldest kernel that has all calls.
+/// The oldest kernel that has all required system calls.
 const KERNEL_OLDEST: (u32, u32) = (5, 10);
 
-/// Free space below which a first image does not fit, and below which few do.
+/// Free space thresholds: too little for any image, and enough for only a few.
 const DISK_BYTES_MIN: u64 = 64 << 20;
 const DISK_BYTES_POOR: u64 = 1 << 30;
 
-/// Ports that a node of a swarm listens at, and for what.
+/// The ports that a swarm node listens on, and their purposes.
 const PORTS: [(&str, u16, &str); 3] =
     [("tcp", 2377, "managers"), ("udp", 7946, "gossip"), ("tcp", 7947, "published ports")];
 
-/// Below these a program stays where it is; a build's folder is emptied one day.
+/// Permanent locations for the binary, unlike a build directory.
 const PROGRAMS: [&str; 4] = ["/usr", "/opt", "/bin", "/sbin"];
 
-/// How it is.
+/// The outcome of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// As it should be.
     Good,
-    /// The daemon works, and something does not.
+    /// The daemon works, but some feature does not.
     Poor,
     /// The daemon cannot work.
     Missing,
 }
 
-/// One line of the table.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What was looked at.
+    /// The name of the check.
     pub what: String,
-    /// How it is.
     pub verdict: Verdict,
-    /// What was found, or what is to be done.
+    /// What was found, or how to fix it.
     pub detail: String,
 }
 
@@ -71,8 +70,8 @@ impl Finding {
     }
 }
 
-/// Looks at the machine for a daemon with this data root, which need not be there yet. The ports are
-/// in use where a daemon runs: `with_ports` says whether to look at them. Needs root.
+/// Runs all checks for a daemon with this data root, which need not exist yet. `with_ports` enables
+/// the port checks, which fail while a daemon is running. Requires root.
 #[must_use]
 pub fn look(data_root: &Path, with_ports: bool) -> Vec<Finding> {
     let place = data_root.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
@@ -99,7 +98,7 @@ pub fn look(data_root: &Path, with_ports: bool) -> Vec<Finding> {
         }
         Err(error) => found.push(Finding::of::<&str, _>("network namespaces", Err(error))),
     }
-    // Where systemd starts the daemon, each boot needs this very file.
+    // systemd starts the daemon from this exact path on every boot.
     if systemd::is_booted() {
         found.extend(std::env::current_exe().ok().map(|exe| program(&exe)));
     }
@@ -121,7 +120,8 @@ fn program(exe: &Path) -> Finding {
     Finding::new("program", Verdict::Poor, detail)
 }
 
-/// A node that is there starts on a disk that is full, which is when it is needed to make room.
+/// Downgrades disk failures to warnings. An existing node must start on a full disk, so that it can
+/// be used to free space.
 fn bear(found: &mut Finding) {
     if found.verdict == Verdict::Missing && matches!(&*found.what, "disk" | "overlayfs") {
         found.verdict = Verdict::Poor;
@@ -151,7 +151,6 @@ fn disk(place: &Path) -> Finding {
     if mount.flags().contains(FsFlags::ST_RDONLY) {
         return Finding::new("disk", Verdict::Missing, format!("{shown} can only be read"));
     }
-    // Their types differ between the targets.
     #[allow(clippy::useless_conversion, reason = "they are 32 bits wide on some targets")]
     let bytes =
         u64::from(mount.blocks_available()).saturating_mul(u64::from(mount.fragment_size()));
@@ -178,7 +177,7 @@ fn overlay(place: &Path) -> Finding {
 
 fn nftables(tried: Result<(), NftError>) -> Finding {
     let mut found = Finding::of("nftables", tried.map(|()| ""));
-    // What nft says to a kernel that knows no packet rules at all.
+    // This is nft's error on a kernel without nf_tables.
     if found.detail.contains("cache initialization failed") {
         found.detail += " (run: modprobe nf_tables, or build the kernel with CONFIG_NF_TABLES)";
     }
@@ -252,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_keeps_no_node_from_its_start() {
+    fn full_disk_does_not_block_an_existing_node() {
         for (what, verdict) in
             [("disk", Verdict::Poor), ("overlayfs", Verdict::Poor), ("kernel", Verdict::Missing)]
         {
@@ -263,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_somebody_has_is_missing() {
+    fn port_in_use_fails_the_check() {
         let taken = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let number = taken.local_addr().unwrap().port();
         let found = port(("tcp", number, "tests"));
@@ -274,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_in_a_folder_that_may_go_is_told() {
+    fn binary_outside_a_system_directory_warns() {
         assert_eq!(program(Path::new("/usr/local/bin/skep")).verdict, Verdict::Good);
         let found = program(Path::new("/home/pi/skep/target/release/skep"));
         assert_eq!(found.verdict, Verdict::Poor);
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_can_only_be_read_is_told() {
+    fn read_only_disk_is_reported() {
         let found = disk(Path::new("/sys"));
         assert_ne!(found.verdict, Verdict::Good, "{}", found.detail);
     }

@@ -1,7 +1,6 @@
-//! The OCI `config.json` of a container: Docker's defaults and what the specification changes.
+//! Builds a container's OCI `config.json` from Docker's defaults and the service spec.
 //!
-//! Everything that has to be looked up on the machine or in the image comes in resolved; nothing
-//! here reads or writes a file.
+//! The caller resolves everything that depends on the host or the image. No I/O.
 
 use std::path::Path;
 
@@ -14,7 +13,7 @@ use super::seccomp;
 use super::user::User;
 use crate::model::service::{Confinement, DeviceRule, Ulimit};
 
-/// Paths of the kernel's that no container may read.
+/// Kernel paths that are masked in containers.
 const MASKED: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
@@ -30,7 +29,7 @@ const MASKED: [&str; 12] = [
     "/sys/firmware",
 ];
 
-/// Paths of the kernel's that no container may write.
+/// Kernel paths that are read-only in containers.
 const READONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
@@ -43,8 +42,7 @@ const CPU_PERIOD_US: u64 = 100_000;
 /// The kernel's limit of a host name.
 const HOSTNAME_BYTES_MAX: usize = 64;
 
-/// Settings of the kernel that belong to a container's own namespaces, besides `net.` and
-/// `fs.mqueue.`.
+/// Namespaced sysctls that a container may set, in addition to `net.*` and `fs.mqueue.*`.
 const SYSCTLS: [&str; 8] = [
     "kernel.msgmax",
     "kernel.msgmnb",
@@ -56,8 +54,8 @@ const SYSCTLS: [&str; 8] = [
     "kernel.shm_rmid_forced",
 ];
 
-/// The soft limit of open files that containers get, as programs are written for it. It is said and
-/// not inherited: a runc that was built with Go 1.19 to 1.20.3 raises its own and hands that down.
+/// The default soft limit on open files, which programs expect. It is set explicitly because runc
+/// built with Go 1.19 to 1.20.3 raises its own limit and passes that on.
 const FILES_SOFT: u64 = 1024;
 
 const RLIMITS: [&str; 15] = [
@@ -78,11 +76,11 @@ const RLIMITS: [&str; 15] = [
     "stack",
 ];
 
-/// The annotation that has the service's own groups, parted as the lines of `/etc/group` are: whoever else
-/// runs in the container gets them, too.
+/// Annotation with the service's supplementary groups, separated by colons. Exec processes get
+/// these groups too.
 pub(super) const GROUPS: &str = "skep.groups";
 
-/// A device node that was found on the machine.
+/// A device node resolved on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DeviceNode {
     pub(super) path: String,
@@ -93,24 +91,24 @@ pub(super) struct DeviceNode {
     pub(super) mode: u32,
     pub(super) uid: u32,
     pub(super) gid: u32,
-    /// Some of `rwm`.
+    /// A subset of `rwm`.
     pub(super) access: String,
 }
 
-/// What the machine can do.
+/// The host's features and limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Machine<'a> {
     pub(super) cgroup_v2: bool,
     pub(super) can_limit_memory: bool,
     pub(super) can_limit_swap: bool,
     pub(super) arch: &'a str,
-    /// Further paths to mask, which depend on the processor.
+    /// Additional CPU-dependent paths to mask.
     pub(super) masked: &'a [String],
     /// The daemon's own hard limit of open files.
     pub(super) files_hard: u64,
 }
 
-/// Everything resolved.
+/// The resolved inputs for `config`.
 #[derive(Debug)]
 pub(super) struct Parts<'a> {
     pub(super) inputs: &'a ContainerInputs,
@@ -123,7 +121,7 @@ pub(super) struct Parts<'a> {
     pub(super) bounding: Vec<String>,
     pub(super) devices: Vec<DeviceNode>,
     pub(super) mounts: Vec<BindMount>,
-    /// The binary to run as the first process, where one was asked for.
+    /// Whether to run the init binary as PID 1.
     pub(super) init: bool,
 }
 
@@ -185,8 +183,8 @@ fn process(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
         return Err(RuntimeError::Spec(format!("a NUL byte in {bad:?}")));
     }
     let user = &parts.user;
-    // The own group among the extra ones: a program that drops extra groups must not gain rights
-    // that a "deny this group" mode takes from it (CVE-2022-36109).
+    // Include the primary group in the supplementary groups. Otherwise a program that changes its
+    // primary group could bypass negative group permissions (CVE-2022-36109).
     let mut groups = vec![user.gid];
     groups.extend(user.groups.iter().filter(|gid| **gid != user.gid));
     let effective: &[String] = if user.uid == 0 { &parts.bounding } else { &[] };
@@ -218,7 +216,7 @@ pub(super) fn rlimit(limit: &Ulimit) -> Result<Value, RuntimeError> {
     if !RLIMITS.contains(&limit.name.as_str()) {
         return Err(RuntimeError::Spec(format!("invalid ulimit type: {}", limit.name)));
     }
-    // −1 is the kernel's "no limit", which is all ones.
+    // −1 means unlimited, which the kernel represents as all ones.
     let value = |n: i64| u64::try_from(n).unwrap_or(u64::MAX);
     if value(limit.soft) > value(limit.hard) {
         return Err(RuntimeError::Spec(format!(
@@ -344,8 +342,8 @@ fn masked(parts: &Parts<'_>) -> Vec<String> {
     fixed.chain(parts.machine.masked.iter().cloned()).collect()
 }
 
-/// Docker's own mounts, less those the user mounts something else at, then the user's with the
-/// outer ones first.
+/// Docker's default mounts, except those that a user mount covers, followed by the user's mounts
+/// with parents first.
 fn mounts(parts: &Parts<'_>) -> Vec<Value> {
     let options = &parts.inputs.container.options;
     let access = if options.privileged { "rw" } else { "ro" };
@@ -416,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_dockers() {
+    fn resource_limits_match_docker() {
         let mut inputs =
             inputs(ContainerSpec { command: vec!["x".into()], ..ContainerSpec::default() });
         inputs.resources = Resources {
@@ -436,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn open_files_are_limited_as_usual_unless_it_is_said() {
+    fn nofile_has_a_default_that_ulimits_override() {
         let limits = |ulimits: Vec<Ulimit>, files_hard: u64| {
             let command = vec!["x".into()];
             let inputs = inputs(ContainerSpec { command, ulimits, ..ContainerSpec::default() });
@@ -453,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_specs_are_rejected() {
         let check = |spec: ContainerSpec| {
             let inputs = inputs(spec);
             config(&parts(&inputs)).map(drop).map_err(|err| err.to_string())

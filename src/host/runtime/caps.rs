@@ -1,4 +1,4 @@
-//! Capabilities: Docker's default set, and what `--cap-add` and `--cap-drop` make of it.
+//! Capabilities: Docker's default set, modified by `--cap-add` and `--cap-drop`.
 
 use super::error::RuntimeError;
 use crate::model::service::ContainerSpec;
@@ -74,8 +74,8 @@ pub(super) fn of(spec: &ContainerSpec, have: u64) -> Result<Vec<String>, Runtime
     }
 }
 
-/// The capabilities a container may have, as `CAP_X`. `have` is the daemon's own bounding set as
-/// a bit mask: what it lacks it cannot give.
+/// Computes a container's bounding set as `CAP_X` names. It is limited to `have`, the bit mask of
+/// the daemon's own bounding set.
 pub(super) fn bounding(
     add: &[String],
     drop: &[String],
@@ -102,7 +102,7 @@ pub(super) fn bounding(
     Ok(names.into_iter().filter(given).map(|name| format!("CAP_{name}")).collect())
 }
 
-/// Whether `ALL` is among them, and the others as they are in the table.
+/// Returns whether `ALL` is present, and the other names in canonical form.
 fn split(words: &[String]) -> Result<(bool, Vec<&'static str>), RuntimeError> {
     let mut all = false;
     let mut names = Vec::new();
@@ -122,7 +122,7 @@ fn split(words: &[String]) -> Result<(bool, Vec<&'static str>), RuntimeError> {
     Ok((all, names))
 }
 
-/// The bounding set in the text of `/proc/self/status`.
+/// Parses the bounding set from `/proc/self/status`.
 pub(super) fn parse_status(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     line.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_the_kernels() {
+    fn capability_numbers_match_the_kernel() {
         let bit = |name| ALL.iter().position(|known| *known == name);
         assert_eq!((bit("SYS_ADMIN"), bit("MKNOD"), bit("BPF")), (Some(21), Some(27), Some(39)));
         assert_eq!(parse_status("Name:\tx\nCapBnd:\t000001ffffffffff\n"), 0x1ff_ffff_ffff);

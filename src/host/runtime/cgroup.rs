@@ -1,7 +1,7 @@
-//! Where containers' cgroups are, on version 1, hybrid and version 2 machines, and their removal
-//! when runc is no longer there to do it. runc makes them; nothing here sets a limit.
+//! Locates container cgroups on v1, hybrid and v2 hosts, and removes them when runc cannot. runc
+//! creates them and sets the limits.
 //!
-//! Invariant: only what is below one's own parent is ever touched.
+//! Invariant: only cgroups under this daemon's parent are modified.
 
 use std::fs;
 use std::io;
@@ -13,46 +13,46 @@ use nix::unistd::Pid;
 
 use super::error::{Doing, RuntimeError, unless_absent};
 
-/// Where the kernel's cgroups are by convention.
+/// The conventional cgroup mount point.
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// Rounds of killing what forks faster than it dies.
+/// Maximum kill rounds, for processes that keep forking.
 const KILL_ROUNDS_MAX: usize = 50;
 
-/// Levels of folders below a container's cgroup that are cleaned.
+/// Maximum depth of child cgroups that are cleaned up.
 const DEPTH_MAX: usize = 32;
 
-/// Files that freeze a cgroup, in version 1 and 2: what they hold while it runs, and what makes it.
+/// The v1 and v2 freezer files: name, content when thawed, and the value that thaws.
 const FREEZERS: [(&str, &str, &str); 2] =
     [("freezer.state", "THAWED", "THAWED"), ("cgroup.freeze", "0", "0")];
 
-/// Which cgroups the machine has.
+/// The host's cgroup layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CgroupVersion {
     /// One hierarchy for each controller.
     V1,
-    /// As V1, and an empty version 2 hierarchy beside.
+    /// Like V1, plus a v2 hierarchy without controllers.
     Hybrid,
     /// One hierarchy.
     V2,
 }
 
-/// The machine's hierarchies and one's own place in them.
+/// The host's hierarchies and this daemon's parent cgroup.
 #[derive(Clone, Debug)]
 pub struct Cgroups {
     version: CgroupVersion,
     /// Mount point and controllers of each hierarchy.
     hierarchies: Vec<(PathBuf, Vec<String>)>,
-    /// Absolute path below every hierarchy's root; containers go right below it.
+    /// Path from each hierarchy's root. Container cgroups are its direct children.
     parent: String,
     swap: bool,
 }
 
 impl Cgroups {
-    /// Looks at the machine.
+    /// Detects the host's cgroup layout.
     ///
     /// # Errors
-    /// When there are no cgroups.
+    /// No cgroups are mounted.
     pub fn detect(parent: &str) -> Result<Self, RuntimeError> {
         let parent = format!("/{}", parent.trim_matches('/'));
         let unified = statfs(ROOT).doing("look at", ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC;
@@ -81,13 +81,12 @@ impl Cgroups {
         Ok(cgroups)
     }
 
-    /// Which version.
     #[must_use]
     pub const fn version(&self) -> CgroupVersion {
         self.version
     }
 
-    /// The machine can limit this: `memory`, `cpu`, `pids`, …
+    /// Whether a controller such as `memory`, `cpu` or `pids` is available.
     #[must_use]
     pub fn has(&self, controller: &str) -> bool {
         self.of(controller).is_some()
@@ -105,7 +104,7 @@ impl Cgroups {
         format!("{}/{id}", self.parent)
     }
 
-    /// The file that counts kills for the memory limit.
+    /// The file that counts OOM kills.
     #[must_use]
     pub fn oom_file(&self, id: &str) -> Option<PathBuf> {
         let name = match self.version {
@@ -123,12 +122,8 @@ impl Cgroups {
         unified.or_else(|| self.of("devices")).map(|root| self.folder(root, id))
     }
 
-    /// Lets a container go on that somebody has frozen (`runc pause`, or by hand): a frozen process
-    /// acts on no signal, and with cgroup version 1 not even on SIGKILL. What is not frozen is not
-    /// touched.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Thaws a container that was frozen externally, for example by `runc pause`. A frozen process
+    /// handles no signals, and on cgroup v1 not even SIGKILL. A no-op if it is not frozen.
     pub fn thaw(&self, id: &str) -> Result<(), RuntimeError> {
         for (root, _) in &self.hierarchies {
             for (name, running, go_on) in FREEZERS {
@@ -142,19 +137,13 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Kills what is in a container's cgroup.
-    ///
-    /// # Errors
-    /// When something in it cannot be killed.
+    /// Kills all processes in a container's cgroup.
     pub fn kill(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
         self.hierarchies.iter().try_for_each(|(root, _)| kill_all(&self.folder(root, id)))
     }
 
-    /// Makes a cgroup without limits of its own below a container's, in every hierarchy that has that.
-    ///
-    /// # Errors
-    /// When a folder cannot be made.
+    /// Creates a child cgroup without limits, in every hierarchy that contains the container.
     pub fn make_below(&self, id: &str, name: &str) -> Result<(), RuntimeError> {
         for (root, _) in &self.hierarchies {
             let above = self.folder(root, id);
@@ -166,7 +155,7 @@ impl Cgroups {
                 Err(err) if err.kind() == io::ErrorKind::AlreadyExists => {}
                 made => made.doing("make the cgroup", &folder)?,
             }
-            // Version 1 lets nothing into one without these, and does not take those above by itself.
+            // In v1 a cpuset accepts no processes until these are set, and they are not inherited.
             for file in ["cpuset.mems", "cpuset.cpus"] {
                 let (from, to) = (above.join(file), folder.join(file));
                 if self.version != CgroupVersion::V2 && to.exists() {
@@ -178,10 +167,7 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Kills what is left in a container's cgroup and removes it from every hierarchy.
-    ///
-    /// # Errors
-    /// When something in it cannot be killed or a folder cannot be removed.
+    /// Kills remaining processes and removes the container's cgroup from every hierarchy.
     pub fn remove(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
         for (root, _) in &self.hierarchies {
@@ -194,7 +180,8 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Removes one's own parent where it is empty, and what is above it that is not systemd's.
+    /// Removes the daemon's parent cgroup and its ancestors while they are empty, stopping at a
+    /// systemd service.
     pub fn remove_parent(&self) {
         for (root, _) in &self.hierarchies {
             let mut path = self.parent.as_str();
@@ -218,14 +205,14 @@ impl Cgroups {
     }
 }
 
-/// A cgroup right below the root shows whether the kernel counts swap: the root itself does not.
+/// Detects swap accounting from a child cgroup, because the root cgroup lacks the file.
 fn has_swap_file(root: &Path) -> bool {
     let Ok(entries) = fs::read_dir(root) else { return false };
     entries.flatten().any(|entry| entry.path().join("memory.swap.max").exists())
 }
 
-/// Mount points and controllers of version 1 hierarchies in a `mountinfo`, and whether there is a
-/// version 2 one beside.
+/// Parses the mount points and controllers of cgroup hierarchies from `mountinfo`. Also returns
+/// whether a v2 hierarchy is mounted.
 fn parse_mounts(mountinfo: &str) -> (Vec<(PathBuf, Vec<String>)>, bool) {
     let mut hierarchies: Vec<(PathBuf, Vec<String>)> = Vec::new();
     let mut hybrid = false;
@@ -236,7 +223,7 @@ fn parse_mounts(mountinfo: &str) -> (Vec<(PathBuf, Vec<String>)>, bool) {
         match right.next() {
             Some("cgroup2") => {
                 hybrid = true;
-                // Without controllers, but runc makes its folders there too.
+                // It has no controllers, but runc creates directories there too.
                 hierarchies.push((PathBuf::from(point), Vec::new()));
             }
             Some("cgroup") if !hierarchies.iter().any(|(path, _)| path == Path::new(point)) => {
@@ -269,7 +256,7 @@ fn kill_all(folder: &Path) -> Result<(), RuntimeError> {
                 Err(err) => return Err(err).doing("kill the processes of", folder),
             }
         }
-        // They die on their own; each round waits a little longer for that.
+        // Processes exit asynchronously, so wait a little longer in each round.
         let pause = u16::try_from(round + 1).unwrap_or(u16::MAX);
         nix::poll::poll(&mut [], pause).doing("wait for the processes of", folder)?;
     }
@@ -317,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hierarchies_of_a_hybrid_machine() {
+    fn parses_hybrid_hierarchies() {
         let text = "25 20 0:22 / /sys/fs/cgroup ro,nosuid shared:5 - tmpfs tmpfs ro,mode=755\n\
             26 25 0:23 / /sys/fs/cgroup/unified rw shared:6 - cgroup2 cgroup2 rw\n\
             27 25 0:24 / /sys/fs/cgroup/systemd rw shared:7 - cgroup cgroup rw,xattr,name=systemd\n\

@@ -1,8 +1,8 @@
-//! Copying a folder of an image into an empty volume: contents, owners, modes, times, extended
-//! attributes, links and device nodes.
+//! Populates an empty volume from a directory of the image, preserving contents, owners, modes,
+//! times, extended attributes, links and device nodes.
 //!
-//! The image's tree does not change meanwhile (nothing runs in it) and symbolic links are never
-//! followed, so what is copied is only ever inside the image.
+//! The copy cannot escape the image: nothing runs in its tree during the copy, and symlinks are
+//! never followed.
 
 use std::collections::HashMap;
 use std::ffi::{CString, OsStr};
@@ -22,19 +22,19 @@ use nix::sys::time::TimeSpec;
 use super::error::{Doing, RuntimeError};
 use super::rootdir::RootDir;
 
-/// The longest list of names and the longest value of extended attributes; the kernel's limits.
+/// The kernel's limit for both an xattr name list and an xattr value.
 const XATTR_BYTES_MAX: usize = 64 * 1024;
 
-/// A folder of an image.
+/// A source directory in an image.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// Keeps `path` good.
+    /// Keeps `path`, which is under `/proc/self/fd`, valid.
     _fd: OwnedFd,
     path: PathBuf,
 }
 
 impl Source {
-    /// None when the image has no folder there.
+    /// Returns `None` if the image has no directory at `target`.
     pub(super) fn open(root: &RootDir, target: &Path) -> Result<Option<Self>, RuntimeError> {
         match root.open_at(target, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
             Ok(fd) => {
@@ -50,12 +50,12 @@ impl Source {
         Ok(fs::read_dir(&self.path).doing("list", &self.path)?.next().is_none())
     }
 
-    /// Gives `to` the owner and mode of the image's folder.
+    /// Copies the directory's owner and mode to `to`.
     pub(super) fn copy_owner(&self, to: &Path) -> Result<(), RuntimeError> {
         copy_owner(&self.path, to)
     }
 
-    /// Copies everything in it.
+    /// Copies the directory's contents recursively.
     pub(super) fn copy_into(&self, to: &Path) -> Result<(), RuntimeError> {
         let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
         let mut folders = vec![(self.path.clone(), to.to_owned())];
@@ -80,7 +80,7 @@ impl Source {
                 }
             }
         }
-        // Inner folders first: setting a time does not change the outer one's.
+        // Set directory times last, innermost first. Doing so does not change the parent's time.
         for (from, into) in folders.iter().skip(1).rev() {
             let meta = fs::symlink_metadata(from).doing("look at", from)?;
             copy_times(into, &meta).doing("set the time of", into)?;
@@ -111,7 +111,7 @@ fn copy_one(source: &Path, copy: &Path, meta: &Metadata) -> Result<(), RuntimeEr
     if kind.is_symlink() {
         return Ok(());
     }
-    // After the owner, which clears set-id bits and capabilities.
+    // This must follow chown, which clears set-id bits and capabilities.
     fs::set_permissions(copy, fs::Permissions::from_mode(meta.mode() & 0o7777))
         .doing("change the mode of", copy)?;
     copy_xattrs(source, copy).doing("copy the attributes of", source)?;
@@ -133,12 +133,12 @@ fn time(seconds: i64, nanos: i64) -> TimeSpec {
     TimeSpec::new(seconds.try_into().unwrap_or(0), nanos.try_into().unwrap_or(0))
 }
 
-/// Copies user attributes and file capabilities; what the target file system does not know is
-/// left out.
+/// Copies user attributes and file capabilities, skipping those that the target file system does
+/// not support.
 fn copy_xattrs(source: &Path, copy: &Path) -> io::Result<()> {
     let (source, copy) = (c_path(source)?, c_path(copy)?);
     let mut names = vec![0u8; XATTR_BYTES_MAX];
-    // SAFETY: the path ends with a NUL and the buffer has the length that is told.
+    // SAFETY: the path is NUL-terminated, and the length passed is that of the buffer.
     let len = unsafe { libc::llistxattr(source.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
     let Ok(len) = usize::try_from(len) else { return unless_unsupported() };
     let mut value = vec![0u8; XATTR_BYTES_MAX];
@@ -148,7 +148,7 @@ fn copy_xattrs(source: &Path, copy: &Path) -> io::Result<()> {
         }
         let name = CString::new(name).map_err(io::Error::from)?;
         let (at, size) = (value.as_mut_ptr().cast(), value.len());
-        // SAFETY: both strings end with a NUL and the buffer has the length that is told.
+        // SAFETY: both strings are NUL-terminated, and the length passed is that of the buffer.
         let len = unsafe { libc::lgetxattr(source.as_ptr(), name.as_ptr(), at, size) };
         let Ok(len) = usize::try_from(len) else { continue };
         let at = value.as_ptr().cast();
@@ -160,7 +160,7 @@ fn copy_xattrs(source: &Path, copy: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The last error, unless it says that the file system has no such attributes.
+/// Returns the last OS error, unless it means that xattrs are unsupported.
 fn unless_unsupported() -> io::Result<()> {
     match Errno::last() {
         Errno::ENOTSUP | Errno::EPERM => Ok(()),
@@ -172,7 +172,7 @@ fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(OsStr::as_bytes(path.as_os_str())).map_err(io::Error::from)
 }
 
-/// Gives the folder `to` the owner and mode of another one.
+/// Copies the owner and mode of directory `from` to `to`.
 pub(super) fn copy_owner(from: &Path, to: &Path) -> Result<(), RuntimeError> {
     let meta = fs::metadata(from).doing("look at", from)?;
     lchown(to, Some(meta.uid()), Some(meta.gid())).doing("change the owner of", to)?;

@@ -1,69 +1,58 @@
-//! What goes wrong with containers, in words for the user.
+//! Container runtime errors, with user-facing messages.
 
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Why a step did not work.
+/// A container runtime error.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
     /// A file operation.
     #[error("cannot {doing} {path:?}")]
     File {
-        /// What was being done.
         doing: &'static str,
-        /// To what.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
     /// A system call without a path.
     #[error("cannot {doing}")]
     System {
-        /// What was being done.
         doing: &'static str,
-        /// Why not.
         #[source]
         source: nix::errno::Errno,
     },
-    /// runc is not there or does not run.
+    /// runc is missing or cannot be executed.
     #[error("cannot run {path:?} (install the package runc)")]
     NoRunc {
-        /// The program.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
     /// runc is too old.
     #[error("runc {found} is too old: {minimum} or newer is needed (upgrade the package runc)")]
     OldRunc {
-        /// What `runc --version` said.
+        /// The version that `runc --version` reported.
         found: String,
-        /// The oldest that works.
         minimum: &'static str,
     },
-    /// A program stood still.
+    /// A subprocess timed out and was killed.
     #[error("{what} did not end within {} s and was killed", .limit.as_secs())]
     Late {
-        /// Which.
         what: String,
-        /// How long it was waited for.
         limit: Duration,
     },
-    /// runc said no.
+    /// runc failed with this message.
     #[error("{0}")]
     Runc(String),
-    /// A mount that cannot be made; Docker's words.
+    /// An invalid mount. The message matches Docker's.
     #[error("invalid mount config for type \"{kind}\": {why}")]
     Mount {
         /// `bind`, `volume` or `tmpfs`.
         kind: &'static str,
-        /// Why.
         why: String,
     },
-    /// Something in the specification that this node cannot do.
+    /// The spec is invalid or unsupported on this node.
     #[error("{0}")]
     Spec(String),
     /// A volume's name, options or state.
@@ -80,14 +69,14 @@ pub enum RuntimeError {
         /// The source.
         path: PathBuf,
     },
-    /// The shim did not start, answered nonsense or is gone.
+    /// The shim failed to start, sent an invalid response or exited.
     #[error("the container's shim {0}")]
     Shim(String),
 }
 
 impl RuntimeError {
-    /// A later try may work without any change by the user: the disk may have space again, the
-    /// machine less load.
+    /// Whether a retry may succeed without user action, for example once disk space is free or load
+    /// drops.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         match self {
@@ -119,7 +108,7 @@ impl RuntimeError {
         }
     }
 
-    /// The text with its causes, for the user.
+    /// The message followed by its chain of causes.
     #[must_use]
     pub fn full_text(&self) -> String {
         let mut text = self.to_string();
@@ -132,7 +121,7 @@ impl RuntimeError {
     }
 }
 
-/// Adds what was being done to an I/O error.
+/// Adds the operation and path to an I/O error.
 pub(super) trait Doing<T> {
     fn doing(self, doing: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError>;
 }
@@ -149,7 +138,7 @@ impl<T> Doing<T> for nix::Result<T> {
     }
 }
 
-/// Treats "it is not there" as done.
+/// Treats `NotFound` as success.
 pub(super) fn unless_absent<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(T::default()),

@@ -1,11 +1,11 @@
-//! A process that a user runs in a running container, with its streams: `skep exec`.
+//! Runs a process in a running container and connects its streams, for `skep exec`.
 //!
-//! It is in the container's cgroup and namespaces, as what the container itself has started, and is
-//! bounded by its limits. A shim of its own (`skep shim exec`) is its parent. The streams are the
-//! process's own pipes, or its terminal: nothing copies in between.
+//! The process joins the container's cgroup and namespaces and is subject to its limits. Its parent
+//! is a dedicated shim (`skep shim exec`). The streams are the process's own pipes or terminal,
+//! with no copying in between.
 //!
-//! **Threads.** [`Runtime::exec`] blocks while runc works. What it gives is used on a loop; every
-//! wait may be dropped and begun anew, and loses nothing.
+//! **Threads.** [`Runtime::exec`] blocks while runc runs. The returned handles are async, and all
+//! waits on them are cancel-safe.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -30,66 +30,65 @@ use crate::base::exec_words::{FAILED, KEEP, PROCESS, STARTED};
 use crate::host::entropy;
 use crate::model::peer::{AskedExec, EXEC_BYTES_MAX, Window};
 
-/// How long `runc exec` may take.
+/// Timeout for `runc exec`.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// How much longer its shim may take to say so.
+/// Additional time for the shim to report the result.
 const SHIM_LIMIT: Duration = Duration::from_secs(5);
 
-/// Why there is no process.
+/// Why an exec failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// The container has ended, or is not started yet.
+    /// The container has exited or has not started yet.
     #[error("the container is not running")]
     NotRunning,
-    /// runc's words.
+    /// runc's error message.
     #[error("{0}")]
     Runc(String),
-    /// What was asked for cannot be, or this node cannot do it.
+    /// The request is invalid or failed on this node.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
 }
 
-/// The process that runs.
+/// A running exec process.
 #[derive(Debug)]
 pub struct Process {
-    /// Its standard input, where it has one. Dropped, that is over, but for a terminal's.
+    /// Stdin, if attached. Dropping it sends EOF, except on a terminal.
     pub stdin: Option<Input>,
-    /// Its terminal, where it has one.
+    /// The terminal, if one was allocated.
     pub terminal: Option<Terminal>,
-    /// What it prints.
     pub output: Output,
-    /// Its shim. Dropped, the process is hung up, unless it was told to keep it.
+    /// The connection to the shim. Dropping it hangs up the process, unless `keep` was called.
     pub end: End,
 }
 
-/// Where a process reads.
+/// A process's stdin.
 #[derive(Debug)]
 pub struct Input(Arc<Async<File>>);
 
-/// What a process takes for a terminal.
+/// The master side of a process's terminal.
 #[derive(Debug)]
 pub struct Terminal(Arc<Async<File>>);
 
-/// What a process writes: standard output or its terminal, and standard error.
+/// A process's output: stdout or the terminal, and stderr.
 #[derive(Debug)]
 pub struct Output {
     stdout: Option<Arc<Async<File>>>,
     stderr: Option<Arc<Async<File>>>,
 }
 
-/// How a process ends.
+/// The control connection to the shim, which reports the exit status.
 #[derive(Debug)]
 pub struct End {
     control: Async<UnixStream>,
 }
 
-/// A piece of output.
+/// A chunk of output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// Of standard output, or of the terminal.
+    /// From stdout or the terminal.
     Out(Vec<u8>),
-    /// Of standard error.
+    /// From stderr.
     Err(Vec<u8>),
 }
 
@@ -97,7 +96,7 @@ impl Runtime {
     /// Runs a process in a task's container.
     ///
     /// # Errors
-    /// When the container does not run, what is asked for cannot be, or runc says no.
+    /// The container is not running, the request is invalid, or runc fails.
     pub fn exec(&self, asked: &AskedExec) -> Result<Process, ExecError> {
         if !self.still_runs(asked.task)? {
             return Err(ExecError::NotRunning);
@@ -113,12 +112,12 @@ impl Runtime {
         std::fs::write(&path, process.to_string()).doing("write", &path)?;
         let started = self.start_exec(asked, &dir);
         if started.is_err() && std::fs::remove_dir_all(&dir).is_err() {
-            // Its shim has done so.
+            // The shim has already removed it.
         }
         started
     }
 
-    /// What runc is told: the container's own process, changed as was asked.
+    /// Builds the OCI process spec: the container's own, with the request's overrides.
     fn exec_process(
         &self,
         asked: &AskedExec,
@@ -140,7 +139,8 @@ impl Runtime {
             process["consoleSize"] = json!({"height": rows, "width": cols});
         }
         let dir = RootDir::open(root)?;
-        // The container's own, too: what runs there may have put a link in its place since.
+        // Resolve the default directory again too, since the container may have replaced it with a
+        // symlink.
         let workdir = match asked.workdir.as_str() {
             "" => process["cwd"].as_str().unwrap_or("/"),
             asked => asked,
@@ -210,7 +210,7 @@ impl Runtime {
     }
 }
 
-/// The container's environment with what was asked for on top.
+/// The container's environment with the request's overrides.
 fn env(of_container: &Value, asked: &AskedExec) -> Vec<String> {
     let of_container = of_container.as_array().map_or(&[][..], Vec::as_slice);
     let mut env: Vec<String> =
@@ -228,7 +228,7 @@ fn env(of_container: &Value, asked: &AskedExec) -> Vec<String> {
     env
 }
 
-/// Pipes of a process without a terminal; our ends and its own.
+/// Both ends of the pipes of a process without a terminal.
 struct Streams {
     stdin: Option<OwnedFd>,
     stdout: Option<OwnedFd>,
@@ -278,7 +278,7 @@ impl Streams {
     }
 }
 
-/// Waits for the shim's first word: the process runs, with this terminal if it has one.
+/// Waits for the shim to report the start. Returns the terminal, if there is one.
 fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
     let silent = |err: io::Error| RuntimeError::Shim(format!("of a new process is silent: {err}"));
     let mut word = [0];
@@ -290,7 +290,8 @@ fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
     let mut terminal = None;
     for given in message.cmsgs().map_err(|err| silent(err.into()))? {
         if let ControlMessageOwned::ScmRights(fds) = given {
-            // SAFETY: the kernel just made the descriptors for this message; nothing else owns them.
+            // SAFETY: the kernel just created these descriptors for this message; nothing else owns
+            // them.
             terminal = fds.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }).next();
         }
     }
@@ -314,7 +315,7 @@ fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
 }
 
 impl Input {
-    /// Gives bytes to the process. Those that it does not read any more are dropped.
+    /// Writes to the process's stdin. Data is discarded once the process has closed it.
     pub async fn write(&self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             match self.0.write_with(|mut file| file.write(bytes)).await {
@@ -326,7 +327,7 @@ impl Input {
 }
 
 impl Terminal {
-    /// Tells it how large it is.
+    /// Sets the window size.
     pub fn resize(&self, window: Window) {
         let Window { rows, cols } = window;
         let size = Winsize { ws_row: rows, ws_col: cols, ws_xpixel: 0, ws_ypixel: 0 };
@@ -337,7 +338,7 @@ impl Terminal {
 }
 
 impl Output {
-    /// The next piece; none when all streams are closed.
+    /// Returns the next chunk, or `None` when all streams are closed.
     pub async fn next(&mut self) -> Option<Piece> {
         while self.stdout.is_some() || self.stderr.is_some() {
             let (out, err) = (self.stdout.as_deref(), self.stderr.as_deref());
@@ -353,18 +354,19 @@ impl Output {
     }
 }
 
-/// What is there, at most [`EXEC_BYTES_MAX`]; nothing at the end. Never ends for no file.
+/// Reads up to [`EXEC_BYTES_MAX`] bytes. Returns an empty vector at EOF, and never resolves if
+/// `file` is `None`.
 async fn read(file: Option<&Async<File>>) -> Vec<u8> {
     let Some(file) = file else { return std::future::pending().await };
     let mut bytes = vec![0; EXEC_BYTES_MAX];
-    // A terminal whose last user has gone says EIO.
+    // A terminal returns EIO once its last slave descriptor is closed.
     let count = file.read_with(|mut file| file.read(&mut bytes)).await.unwrap_or(0);
     bytes.truncate(count);
     bytes
 }
 
 impl End {
-    /// Waits for the process's end: its status, or 128 + the signal; 255 when its shim was lost.
+    /// Waits for the exit and returns the exit code, 128 + the signal, or 255 if the shim was lost.
     pub async fn status(&self) -> i32 {
         let mut status = [u8::MAX];
         match self.control.read_with(|mut control| control.read(&mut status)).await {
@@ -373,7 +375,7 @@ impl End {
         }
     }
 
-    /// From now on the process runs whoever is gone.
+    /// Detaches the process, so that it keeps running after this handle is dropped.
     pub fn keep(&self) {
         let mut control = self.control.get_ref();
         if let Err(err) = control.write_all(&[KEEP]) {
@@ -388,7 +390,7 @@ mod tests {
     use crate::base::id::TaskId;
 
     #[test]
-    fn the_containers_environment_with_what_was_asked_for() {
+    fn request_overrides_the_container_environment() {
         let mut asked = AskedExec {
             task: TaskId::new(1),
             argv: vec!["sh".to_owned()],

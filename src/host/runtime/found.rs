@@ -1,5 +1,5 @@
-//! What of earlier runs is on this machine: adoption after a restart of the daemon, forgetting
-//! after a reboot.
+//! Discovers containers from earlier runs: adopts them after a daemon restart, and clears stale
+//! state after a reboot.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -21,29 +21,26 @@ use crate::host::tree::remove_tree;
 /// The exit code of a container whose shim was lost.
 const CODE_LOST: i32 = 255;
 
-/// How long all shims together have to say how their containers are. A shim that stands still must
-/// not keep the others' node from starting; what a slow one says later is heard by the watcher.
+/// Shared timeout for all shims to report their state, so that a hung shim cannot block node
+/// startup. The watcher receives late responses.
 const FOUND_LIMIT: Duration = Duration::from_millis(1_000);
 
-/// How often shims that take no connection yet are looked at.
+/// Retry interval for shims that do not accept connections yet.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// A shim that is to say how its container is.
+/// A shim whose state is being queried.
 struct Asked {
     task: TaskId,
     places: Places,
-    /// None until it takes a connection, and when it has gone.
+    /// `None` before connecting and after a disconnect.
     client: Option<ShimClient>,
-    /// What it said last.
+    /// The last reported phase.
     phase: Option<Phase>,
 }
 
 impl Runtime {
-    /// Every task that has something here. Containers that have a shim are watched from here on.
-    /// Takes no longer than a second for all shims that do not answer.
-    ///
-    /// # Errors
-    /// When a folder cannot be listed.
+    /// Lists every task with local state and starts watching those that have a shim. Unresponsive
+    /// shims delay this by at most one second in total.
     pub fn found(&self) -> Result<Vec<Found>, RuntimeError> {
         let (mut all, mut asked) = (Vec::new(), Vec::new());
         for task in self.tasks()? {
@@ -76,7 +73,7 @@ impl Runtime {
         Ok(all)
     }
 
-    /// The tasks that have a folder in either root or are known to runc.
+    /// The tasks that have a directory in either root or are known to runc.
     pub(super) fn tasks(&self) -> Result<Vec<TaskId>, RuntimeError> {
         let mut tasks = Vec::new();
         for folder in [
@@ -91,7 +88,7 @@ impl Runtime {
         Ok(tasks)
     }
 
-    /// What a shim says, without waiting. None when it has yet to say how its container is.
+    /// Polls a shim without blocking. Returns `None` until it has reported a settled state.
     fn hear(&self, shim: &mut Asked) -> Option<FoundState> {
         if shim.client.is_none() {
             match ShimClient::connect(&shim.places.exec) {
@@ -112,7 +109,7 @@ impl Runtime {
                 Ok(Received::Reply(Reply::State(state))) => state,
                 Ok(Received::Reply(Reply::Done { .. })) => continue,
                 Ok(Received::Late) => return None,
-                // It has ended, or it cut the connection off.
+                // The shim exited or closed the connection.
                 Ok(Received::Gone) | Err(_) => {
                     shim.client = None;
                     return None;
@@ -127,7 +124,7 @@ impl Runtime {
                 }
                 Phase::Exited => FoundState::Exited(ExitRecord::from_exit(&state.exit)),
                 Phase::Failed => {
-                    // It counts as gone when it holds its lock no more.
+                    // The shim counts as gone once it releases its lock.
                     if let Err(err) = client.send(Request::Bye) {
                         log::debug!("task {}: {}", shim.task, err.full_text());
                     }
@@ -140,12 +137,12 @@ impl Runtime {
         None
     }
 
-    /// How a container is whose shim did not say so in time.
+    /// Infers the state of a container whose shim did not settle in time.
     fn unsettled(&self, mut shim: Asked) -> FoundState {
         let traces = self.runc.traces(&shim.task.to_string());
         let state = match (shim.phase, traces) {
             (Some(Phase::Failed), _) => return FoundState::Parts,
-            // Whoever goes on with these waits for runc as long as it may take.
+            // The code that resumes these containers waits for runc's full timeout.
             (Some(Phase::Creating), _) | (None, Traces::Parts) => FoundState::Parts,
             (Some(Phase::Starting), _) | (None, Traces::Created) => FoundState::Created,
             (Some(_), _) | (None, Traces::Started) => FoundState::Silent,
@@ -162,8 +159,8 @@ impl Runtime {
         }
     }
 
-    /// How a container is that has no shim. What cannot be read is told and counts as lost: one
-    /// bad block must not keep the node from starting.
+    /// Determines the state of a container without a shim. An unreadable record is logged and
+    /// treated as lost, so that one bad block cannot prevent node startup.
     fn without_shim(&self, task: TaskId) -> FoundState {
         if let Some(orphan) = Orphan::find(&self.config, task) {
             // The watcher stops it and then reports its exit.
@@ -183,16 +180,13 @@ impl Runtime {
         }
     }
 
-    /// How a task's container ended, from disk. None while it has not.
-    ///
-    /// # Errors
-    /// When the record cannot be read.
+    /// Reads a container's exit record from disk. Returns `None` if it has not exited.
     pub fn exit_record(&self, task: TaskId) -> Result<Option<ExitRecord>, RuntimeError> {
         read_exit(&self.places(task), task)
     }
 }
 
-/// There is a shim, or it cannot be told that there is none.
+/// Whether a shim exists. Assumes that it does if the check fails.
 fn may_have_shim(places: &Places, task: TaskId) -> bool {
     has_shim(places).unwrap_or_else(|err| {
         log::warn!("task {task}: {}", err.full_text());
@@ -200,7 +194,7 @@ fn may_have_shim(places: &Places, task: TaskId) -> bool {
     })
 }
 
-/// Waits until one of the shims says something, or the next look is due.
+/// Waits until a shim socket is readable or the next connection retry is due.
 fn wait_for_any(asked: &[Asked], left: Duration) -> Result<(), RuntimeError> {
     let clients = asked.iter().filter_map(|shim| shim.client.as_ref());
     let mut polls: Vec<PollFd<'_>> =
@@ -213,7 +207,7 @@ fn wait_for_any(asked: &[Asked], left: Duration) -> Result<(), RuntimeError> {
     }
 }
 
-/// The record on disk. A damaged one is named in the log and counts as lost.
+/// Reads the exit record. A corrupt record is logged and treated as lost.
 pub(super) fn read_exit(places: &Places, task: TaskId) -> Result<Option<ExitRecord>, RuntimeError> {
     let path = places.exit_record();
     let bytes = match std::fs::read(&path) {
@@ -244,7 +238,7 @@ impl ExitRecord {
         }
     }
 
-    /// Of a container whose shim is gone without a word.
+    /// The record for a container whose shim disappeared without reporting an exit.
     pub(super) fn lost() -> Self {
         let now = std::time::SystemTime::now();
         let now = now.duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -273,8 +267,8 @@ fn task_names(folder: &Path) -> Result<Vec<TaskId>, RuntimeError> {
     Ok(names)
 }
 
-/// Takes away what an exec root that is no tmpfs still holds from before a reboot, and how containers have
-/// ended that went down with the machine. No process and no mount has survived.
+/// After a reboot, removes stale state from an exec root that is not a tmpfs, and the exit records
+/// of containers that stopped with the host. No process or mount survives a reboot.
 pub(super) fn forget_other_boot(config: &RuntimeConfig) -> Result<(), RuntimeError> {
     let now = "/proc/sys/kernel/random/boot_id";
     let now = std::fs::read_to_string(now).doing("read", now)?;
@@ -287,7 +281,7 @@ pub(super) fn forget_other_boot(config: &RuntimeConfig) -> Result<(), RuntimeErr
         for task in task_names(&config.exec_root.join("tasks"))? {
             remove_exec(&Places::new(config, task))?;
         }
-        // A volume's link must not lead to an empty mount point.
+        // A volume's symlink must not point to an empty mount point.
         for point in
             std::fs::read_dir(config.exec_root.join("volumes")).into_iter().flatten().flatten()
         {
@@ -297,7 +291,7 @@ pub(super) fn forget_other_boot(config: &RuntimeConfig) -> Result<(), RuntimeErr
         }
         let runc = config.exec_root.join("runc");
         remove_tree(&runc).doing("remove", &runc)?;
-        // Its time is another boot's.
+        // The lease's timestamp is from the previous boot.
         let lease = config.exec_root.join("lease");
         unless_absent(std::fs::remove_file(&lease)).doing("remove", &lease)?;
     }

@@ -1,11 +1,11 @@
-//! What connections carry: in order, whole, with an end to every wait.
+//! Tests of message transport: ordering, framing and timeouts.
 
 use std::time::Instant;
 
 use super::*;
 use crate::model::peer::MEMBER_BYTES_MAX;
 
-/// A call between two managers that has begun.
+/// An established call between two managers.
 fn between(kind: Call) -> (Welcomed, Dialled) {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
@@ -15,7 +15,7 @@ fn between(kind: Call) -> (Welcomed, Dialled) {
 }
 
 #[test]
-fn the_largest_message_comes_whole_and_after_it_the_next() {
+fn largest_message_arrives_intact_and_in_order() {
     let (mut welcomed, mut dialled) = between(Call::Raft);
     let large = Message::Raft((0..=250).cycle().take(MEMBER_BYTES_MAX).collect());
     let small = Message::Ping(1);
@@ -30,7 +30,7 @@ fn the_largest_message_comes_whole_and_after_it_the_next() {
             assert_eq!(receiver.receive().await.unwrap(), small);
         },
     );
-    // What is too long is said here, and the connection is still good.
+    // An oversized message fails locally and leaves the connection usable.
     let long = Message::Raft(vec![0; MEMBER_BYTES_MAX + 1]);
     let (said, heard) = both(
         async {
@@ -45,9 +45,9 @@ fn the_largest_message_comes_whole_and_after_it_the_next() {
 }
 
 #[test]
-fn waiting_may_be_given_up_in_the_middle_of_a_message() {
+fn receive_is_cancel_safe() {
     let (mut welcomed, mut dialled) = between(Call::Raft);
-    // More than the kernel holds of it, so that some messages come in parts.
+    // Exceeds the socket buffers, so that some messages arrive in parts.
     let large = |fill| Message::Raft(vec![fill; MEMBER_BYTES_MAX]);
     both(
         async {
@@ -60,7 +60,7 @@ fn waiting_may_be_given_up_in_the_middle_of_a_message() {
             let (mut fill, mut given_up) = (0, 0);
             while fill < 8 {
                 let heard = async { Some(receiver.receive().await) };
-                // Given up whenever it would wait.
+                // Cancel the receive whenever it would block.
                 match smol::future::or(heard, async { None }).await {
                     Some(heard) => {
                         assert!(heard.unwrap() == large(fill));
@@ -78,7 +78,7 @@ fn waiting_may_be_given_up_in_the_middle_of_a_message() {
 }
 
 #[test]
-fn a_silent_peer_and_one_that_is_gone_are_noticed() {
+fn detects_timeout_and_closed_peer() {
     let (mut welcomed, dialled) = between(Call::Raft);
     let brief = Duration::from_millis(20);
     let heard = smol::future::block_on(welcomed.connection.receiver.receive_within(brief));
@@ -97,7 +97,7 @@ fn an_outbox_is_bounded_by_messages_and_by_bytes() {
     let large = Message::Raft(vec![0; MEMBER_BYTES_MAX]);
     let fit = OUTBOX_BYTES_MAX / MEMBER_BYTES_MAX - 1;
     assert_eq!((0..100).filter(|_| outbox.push(&large)).count(), fit);
-    // What was dropped does not count.
+    // Dropped messages do not count towards the limit.
     assert!(outbox.push(&small));
     assert!(!outbox.push(&Message::Raft(vec![0; MEMBER_BYTES_MAX + 1])));
     drain.clear();
@@ -108,7 +108,7 @@ fn an_outbox_is_bounded_by_messages_and_by_bytes() {
 }
 
 #[test]
-fn what_is_longer_than_the_queue_has_its_turn_behind_short_ones() {
+fn one_oversized_payload_may_queue_behind_short_messages() {
     let (outbox, drain) = Outbox::new(1);
     let long = || vec![7; 2 * OUTBOX_BYTES_MAX];
     assert!(outbox.push(&Message::Mesh(vec![1])) && outbox.push_long(long(), Message::Assign));
@@ -118,7 +118,7 @@ fn what_is_longer_than_the_queue_has_its_turn_behind_short_ones() {
 }
 
 #[test]
-fn consensus_is_carried_in_order_until_the_other_end_is_gone() {
+fn raft_messages_arrive_in_order_until_the_peer_closes() {
     let (mut welcomed, dialled) = between(Call::Raft);
     let (outbox, drain) = Outbox::new(1);
     for number in 0..200u8 {
@@ -129,7 +129,7 @@ fn consensus_is_carried_in_order_until_the_other_end_is_gone() {
             let heard = welcomed.connection.receiver.receive().await.unwrap();
             assert_eq!(heard, Message::Raft(vec![number]));
         }
-        // Idle: somebody is there all the same.
+        // An idle connection sends keep-alives.
         let heard = welcomed.connection.receiver.receive().await.unwrap();
         assert!(matches!(heard, Message::Ping(_)), "{heard:?}");
         drop(welcomed);
@@ -137,11 +137,12 @@ fn consensus_is_carried_in_order_until_the_other_end_is_gone() {
     assert!(matches!(ended, Err(ConnectionError::Closed)), "{ended:?}");
 }
 
-/// How a call ended for one end, and what that had heard.
+/// The result of a call for one side, and the messages it received.
 type Ended = (Result<(), ConnectionError>, Vec<Message>);
 
-/// A session that the leader ends after the second ping, for the leader and for the worker. `None` where the
-/// machine stood still meanwhile: a third ping may have come, or the silence have ended it.
+/// Runs a session that the leader closes after the second ping, and returns the leader's and the
+/// worker's results. Returns `None` if the test host stalled, which can cause a third ping or a
+/// timeout.
 fn session_of_two_pings() -> Option<(Ended, Ended)> {
     let (welcomed, dialled) = between(Call::Session);
     let ((down, leaders_drain), (up, workers_drain)) = (Outbox::new(1), Outbox::new(1));
@@ -163,7 +164,7 @@ fn session_of_two_pings() -> Option<(Ended, Ended)> {
 }
 
 #[test]
-fn a_session_tells_both_ends_of_each_other_and_ends_in_order() {
+fn session_exchanges_pings_and_closes_gracefully() {
     let session = (0..10).find_map(|_| session_of_two_pings());
     let ((leaders_end, at_leader), (workers_end, at_worker)) =
         session.expect("pings are late, or this machine stood still each time");
@@ -173,22 +174,22 @@ fn a_session_tells_both_ends_of_each_other_and_ends_in_order() {
         panic!("{at_leader:?}")
     };
     assert_eq!(*said, Message::Report(vec![2]));
-    // Their numbers are their times. One that is late does not hold up the next.
+    // Pings carry their send times. A late ping does not delay the next.
     let ping = u64::try_from(SESSION_PING.as_millis()).unwrap();
     assert!(first >= ping && second >= 2 * ping, "{first} {second}");
     let [begin, end] = [1, 3].map(|number| Message::Assign(vec![number]));
-    // What was pushed before the end is told.
+    // Messages pushed before the close are delivered.
     assert_eq!(at_worker, [begin, Message::Pong(first), Message::Pong(second), end]);
 }
 
 #[test]
-fn the_last_word_is_heard_though_nothing_can_be_said_any_more() {
+fn last_message_is_received_after_a_send_failure() {
     let (mut welcomed, mut dialled) = between(Call::Session);
     smol::future::block_on(dialled.connection.sender.send(&Message::GoingDown)).unwrap();
     drop(dialled);
     let (outbox, drain) = Outbox::new(1);
     let news = Message::Assign(vec![1]);
-    // The kernel of who is gone answers that nobody is there.
+    // The closed peer's kernel responds with a reset.
     smol::future::block_on(welcomed.connection.sender.send(&news)).unwrap();
     assert!(outbox.push(&news));
     let mut heard = Vec::new();
@@ -199,7 +200,7 @@ fn the_last_word_is_heard_though_nothing_can_be_said_any_more() {
 }
 
 #[test]
-fn commands_are_answered_over_kept_connections() {
+fn forwarder_reuses_pooled_connections() {
     let cluster = Cluster::new(7);
     let leader = cluster.node(MANAGER, Role::Manager);
     let follower = cluster.node(OTHER_MANAGER, Role::Manager);
@@ -223,10 +224,10 @@ fn commands_are_answered_over_kept_connections() {
         forward("a"),
     );
     assert_eq!(first.unwrap(), b"a!");
-    // The same connection again: nothing else is accepted.
+    // The connection must be reused, since the listener accepts no other.
     let ((), next) = both(answer(&mut welcomed), forward("b"));
     assert_eq!(next.unwrap(), b"b!");
-    // It was closed meanwhile: a new one.
+    // The forwarder redials after the connection was closed.
     drop(welcomed);
     let (_, last) = both(
         async {
@@ -240,7 +241,7 @@ fn commands_are_answered_over_kept_connections() {
 }
 
 #[test]
-fn a_command_without_an_answer_fails_at_its_deadline() {
+fn forwarded_command_times_out_at_its_deadline() {
     let cluster = Cluster::new(7);
     let leader = cluster.node(MANAGER, Role::Manager);
     let follower = cluster.node(OTHER_MANAGER, Role::Manager);
@@ -262,7 +263,7 @@ fn a_command_without_an_answer_fails_at_its_deadline() {
     );
     assert_eq!(heard.unwrap(), Message::Forward(vec![2]));
     assert!(matches!(failed, Err(ForwardError::Late)), "{failed:?}");
-    // Who is not the leader says so.
+    // A node that is not the leader refuses.
     let leads = || crate::model::peer::ManagerAddress { node: WORKER, address: "a:1".into() };
     let (_, failed) = both(
         async {
@@ -278,14 +279,14 @@ fn a_command_without_an_answer_fails_at_its_deadline() {
 }
 
 #[test]
-fn a_command_goes_to_the_leader_of_now() {
+fn forwarder_follows_a_leader_change() {
     let cluster = Cluster::new(7);
     let follower = cluster.node(OTHER_MANAGER, Role::Manager);
     let forwarder = Forwarder::new(follower.endpoint.clone());
     for leader in [MANAGER, NodeId::new(9)] {
         let node = cluster.node(leader, Role::Manager);
         let (listener, address) = node.listen();
-        // Kept open: the next command could go there.
+        // The connection stays open, so the next command could wrongly reuse it.
         let (heard, answer) = both(
             async {
                 let mut welcomed = welcome(&listener).await.unwrap();
@@ -302,7 +303,7 @@ fn a_command_goes_to_the_leader_of_now() {
 }
 
 #[test]
-fn who_says_more_than_is_handled_does_not_keep_the_thread() {
+fn fast_sender_does_not_starve_the_thread() {
     let (welcomed, mut dialled) = between(Call::Session);
     let (_outbox, drain) = Outbox::new(1);
     (0..2_000).for_each(|number| dialled.connection.sender.queue(&Message::Ping(number)).unwrap());

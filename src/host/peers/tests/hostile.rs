@@ -1,4 +1,4 @@
-//! Peers that prove nothing, say too much, or say nothing.
+//! Tests with peers that are unauthenticated, send oversized messages or stall.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -13,7 +13,8 @@ use crate::host::peers::tls::{self, ANY_NAME, Accept};
 use crate::model::peer::{Hello, MEMBER_BYTES_MAX, PROTOCOL_NEWEST, PROTOCOL_OLDEST};
 use crate::model::wire::{self, Kind, WireError};
 
-/// TLS to a manager of `cluster`, with a certificate or without one, and nothing said yet.
+/// Opens TLS to a manager of `cluster`, optionally with a client certificate, without sending
+/// `Hello`.
 async fn raw(cluster: &Cluster, own: Option<&Node>, address: SocketAddr) -> ClientStream {
     let accept = Accept::Pinned(cluster.authority.root().digest());
     let config = tls::client(accept, own.map(|node| &node.credentials)).unwrap();
@@ -26,7 +27,7 @@ fn bytes(message: &Message) -> Vec<u8> {
     bytes
 }
 
-/// What a manager makes of `said` by somebody with the certificate of `own`.
+/// The manager's handshake result when a client with a certificate for role `own` sends `said`.
 fn greeted(own: Option<Role>, said: &[u8]) -> Result<Accepted, GreetError> {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
@@ -42,7 +43,7 @@ fn greeted(own: Option<Role>, said: &[u8]) -> Result<Accepted, GreetError> {
 }
 
 #[test]
-fn nobody_without_a_certificate_may_do_more_than_join() {
+fn client_without_certificate_may_only_join() {
     let hello = |call| bytes(&Message::Hello(Hello::new(call)));
     assert_eq!(greeted(None, &hello(Call::Join)).unwrap().call, Call::Join);
     for call in [Call::Renew, Call::Raft, Call::Session, Call::Forward] {
@@ -53,7 +54,7 @@ fn nobody_without_a_certificate_may_do_more_than_join() {
 }
 
 #[test]
-fn other_releases_are_told_which_versions_there_are() {
+fn version_mismatch_reports_the_supported_range() {
     let newer = Hello {
         oldest: PROTOCOL_NEWEST + 1,
         newest: PROTOCOL_NEWEST + 2,
@@ -76,7 +77,7 @@ fn other_releases_are_told_which_versions_there_are() {
 }
 
 #[test]
-fn only_a_greeting_begins_a_connection() {
+fn first_message_must_be_a_valid_hello() {
     let raft = bytes(&Message::Raft(vec![1]));
     let result = greeted(Some(Role::Manager), &raft);
     assert!(matches!(
@@ -98,7 +99,7 @@ fn only_a_greeting_begins_a_connection() {
 }
 
 #[test]
-fn what_is_too_long_or_of_another_call_ends_a_members_connection() {
+fn oversized_or_unexpected_message_closes_the_connection() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let other = cluster.node(OTHER_MANAGER, Role::Manager);
@@ -136,7 +137,7 @@ fn what_is_too_long_or_of_another_call_ends_a_members_connection() {
 }
 
 #[test]
-fn what_is_no_tls_is_closed() {
+fn non_tls_input_is_rejected() {
     let manager = Cluster::new(7).node(MANAGER, Role::Manager);
     let (listener, address) = manager.listen();
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0x16, 3, 1, 0xff, 0xff, 1, 2]] {
@@ -152,7 +153,7 @@ fn what_is_no_tls_is_closed() {
 }
 
 #[test]
-fn who_stops_half_way_is_given_up_and_holds_up_nobody() {
+fn stalled_handshake_times_out_without_blocking_others() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = cluster.node(WORKER, Role::Worker);
@@ -161,7 +162,7 @@ fn who_stops_half_way_is_given_up_and_holds_up_nobody() {
     smol::future::block_on(async {
         let no_tls = listener.accept().await.greet();
         let no_hello = async {
-            // At a listener of its own, so that it is known which connection is whose.
+            // Use a separate listener, so that the connections cannot be confused.
             let (listener, address) = manager.listen();
             let raw = raw(&cluster, None, address);
             let (greeted, _stream) = Box::pin(smol::future::zip(greet(&listener), raw)).await;
@@ -171,7 +172,7 @@ fn who_stops_half_way_is_given_up_and_holds_up_nobody() {
             let dial = worker.endpoint.dial(address, Expected::AnyManager, Call::Session);
             Box::pin(smol::future::zip(welcome(&listener), dial)).await
         };
-        // The third comes while the others are waited for.
+        // The third client connects while the other two are stalled.
         let ((no_tls, no_hello), (welcomed, dialled)) =
             smol::future::zip(smol::future::zip(no_tls, no_hello), third).await;
         assert!(matches!(no_tls, Err(GreetError::Slow)), "{no_tls:?}");
@@ -183,7 +184,7 @@ fn who_stops_half_way_is_given_up_and_holds_up_nobody() {
 }
 
 #[test]
-fn who_joins_byte_by_byte_is_given_up() {
+fn trickled_join_request_times_out() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let (listener, address) = manager.listen();
@@ -199,7 +200,7 @@ fn who_joins_byte_by_byte_is_given_up() {
             stream.write_all(&hello).await.unwrap();
             let head = [&Kind::PEER_JOIN.0.to_le_bytes()[..], &[1, 0, 0, 4, 0, 0]].concat();
             for byte in head.into_iter().chain([0; 100]) {
-                // Never silent for long; that the other end has closed is no matter.
+                // Keep each gap short. Stop once the server has closed the connection.
                 Timer::after(Duration::from_millis(10)).await;
                 let said = async {
                     stream.write_all(&[byte]).await?;
@@ -215,7 +216,7 @@ fn who_joins_byte_by_byte_is_given_up() {
 }
 
 #[test]
-fn who_says_nothing_makes_room_for_others() {
+fn idle_unauthenticated_connection_is_evicted() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = cluster.node(WORKER, Role::Worker);
@@ -254,7 +255,7 @@ fn a_node_cannot_take_all_connections() {
     };
     assert!(matches!(refused, GreetError::Full), "{refused:?}");
     assert_eq!(held.len(), OF_NODE_MAX);
-    // Another node is not touched, and a seat is free again with its connection.
+    // Other nodes are unaffected, and closing a connection frees its permit.
     let other = cluster.node(OTHER_MANAGER, Role::Manager);
     let dial = other.endpoint.dial(address, Expected::AnyManager, Call::Session);
     assert!(both(welcome(&listener), dial).0.is_ok());

@@ -1,4 +1,4 @@
-//! Calls between nodes over real TLS on the loopback: each proof, each refusal, each hostile peer.
+//! Fixtures for testing node-to-node calls over real TLS on loopback.
 
 mod carry;
 mod hostile;
@@ -19,16 +19,16 @@ use crate::model::validity::{CERTIFICATE_LIFE, Validity};
 
 const DAY: u64 = 86_400_000_000;
 const YEAR: u64 = 365 * DAY;
-/// When the program of these tests was built.
+/// The simulated build time.
 const BUILD: Wall = Wall(56 * YEAR);
-/// Right now, where a clock is right.
+/// The current time on a correct clock.
 const NOW: Wall = Wall(BUILD.0 + 10 * DAY);
 
 const MANAGER: NodeId = NodeId::new(1);
 const OTHER_MANAGER: NodeId = NodeId::new(2);
 const WORKER: NodeId = NodeId::new(3);
 
-/// A cluster.
+/// A test cluster's CA.
 struct Cluster {
     authority: Authority,
 }
@@ -81,22 +81,22 @@ impl Node {
     }
 }
 
-/// Both at once, to the end of both.
+/// Runs both futures concurrently to completion.
 fn both<A, B>(one: impl Future<Output = A>, other: impl Future<Output = B>) -> (A, B) {
     smol::future::block_on(smol::future::zip(one, other))
 }
 
-/// Greets the next one.
+/// Accepts the next connection and runs its handshake.
 async fn greet(listener: &Listener) -> Result<Accepted, GreetError> {
     listener.accept().await.greet().await
 }
 
-/// Greets the next one, and begins its call.
+/// Like `greet`, and also accepts the call.
 async fn welcome(listener: &Listener) -> Result<Welcomed, GreetError> {
     Ok(greet(listener).await?.welcome().await?)
 }
 
-/// `caller` calls `answerer`, who welcomes it if it may.
+/// `caller` dials `answerer`, which accepts the call if it is authorised.
 fn call(
     answerer: &Node,
     caller: &Node,
@@ -107,7 +107,7 @@ fn call(
     both(welcome(&listener), caller.endpoint.dial(address, expected, call))
 }
 
-/// The refusal that a call ends with.
+/// Dials and returns the refusal, if any.
 fn refusal(answerer: &Node, caller: &Node, kind: Call) -> Option<Refusal> {
     match call(answerer, caller, Expected::AnyManager, kind) {
         (

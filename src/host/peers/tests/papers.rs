@@ -1,4 +1,4 @@
-//! Joining and renewing, against a manager that answers as the daemon does.
+//! Tests of join and certificate renewal against a mock manager.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -13,7 +13,7 @@ const SECRET: JoinSecret = JoinSecret(0x1234_5678);
 
 fn token(cluster: &Cluster, secret: JoinSecret) -> JoinToken {
     let root = cluster.authority.root().digest();
-    // As a user passes it on.
+    // Round-trip through text, as when a user copies the token.
     JoinToken { root, secret }.to_string().parse().unwrap()
 }
 
@@ -32,7 +32,7 @@ fn issue(cluster: &Cluster, csr: &[u8], id: NodeId) -> (Vec<u8>, Vec<Vec<u8>>) {
     (certificate, vec![cluster.authority.root().der().to_vec()])
 }
 
-/// Answers one join or renewal; gives what was asked.
+/// Serves one join or renewal and returns the request.
 async fn serve(cluster: &Cluster, listener: &Listener, id: NodeId) -> Result<Message, GreetError> {
     let mut welcomed = welcome(listener).await?;
     let question = welcomed.question().await?;
@@ -53,7 +53,7 @@ async fn serve(cluster: &Cluster, listener: &Listener, id: NodeId) -> Result<Mes
     Ok(question)
 }
 
-/// Joins at a node of `cluster` with `token`: what the node was asked, and what came of it.
+/// Joins at `node` with `token`. Returns the request that the node received and the join result.
 fn try_join(
     cluster: &Cluster,
     node: &Node,
@@ -67,7 +67,7 @@ fn try_join(
 }
 
 #[test]
-fn a_machine_with_the_token_becomes_a_node() {
+fn join_with_a_valid_token_succeeds() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let (asked, papers) = try_join(&cluster, &manager, &token(&cluster, SECRET));
@@ -77,14 +77,14 @@ fn a_machine_with_the_token_becomes_a_node() {
     let papers = papers.unwrap();
     assert_eq!(papers.managers[0].node, MANAGER);
     assert_eq!(papers.gossip_keys, [[9; 32]]);
-    // It is a member at once.
+    // The new credentials work immediately.
     let worker = Node::new(papers.credentials);
     assert_eq!(worker.endpoint.node(), WORKER);
     assert_eq!(refusal(&manager, &worker, Call::Session), None);
 }
 
 #[test]
-fn papers_of_another_cluster_are_not_taken() {
+fn credentials_of_another_cluster_are_rejected() {
     let (cluster, other) = (Cluster::new(7), Cluster::new(8));
     let manager = cluster.node(MANAGER, Role::Manager);
     let (listener, address) = manager.listen();
@@ -97,7 +97,7 @@ fn papers_of_another_cluster_are_not_taken() {
 }
 
 #[test]
-fn an_old_secret_is_refused_in_words() {
+fn stale_secret_is_refused_with_a_reason() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let (_, papers) = try_join(&cluster, &manager, &token(&cluster, JoinSecret(1)));
@@ -107,16 +107,16 @@ fn an_old_secret_is_refused_in_words() {
 }
 
 #[test]
-fn the_secret_is_not_told_to_another_cluster() {
+fn secret_is_not_sent_to_another_cluster() {
     let (ours, theirs) = (Cluster::new(7), Cluster::new(8));
     let manager = theirs.node(MANAGER, Role::Manager);
     let (asked, papers) = try_join(&theirs, &manager, &token(&ours, SECRET));
-    // Not even a greeting came.
+    // The server did not even receive `Hello`.
     assert!(matches!(asked, Err(GreetError::Tls(_))), "{asked:?}");
     let err = papers.unwrap_err();
     assert!(matches!(err, DialError::OtherRoot { .. }), "{err:?}");
 
-    // Nor to one that shows the right root and does not hang on it.
+    // The same for a server that presents the right root without chaining to it.
     let own = manager.credentials;
     let forged = own.with_roots(vec![own.roots()[0].clone(), ours.authority.root().clone()]);
     let impostor = Node::new(own);
@@ -128,7 +128,7 @@ fn the_secret_is_not_told_to_another_cluster() {
 }
 
 #[test]
-fn the_secret_is_not_told_to_a_worker() {
+fn secret_is_not_sent_to_a_worker() {
     let cluster = Cluster::new(7);
     let worker = cluster.node(OTHER_MANAGER, Role::Worker);
     let (asked, papers) = try_join(&cluster, &worker, &token(&cluster, SECRET));
@@ -138,7 +138,7 @@ fn the_secret_is_not_told_to_a_worker() {
 }
 
 #[test]
-fn what_is_no_manager_is_told_so() {
+fn join_reports_a_non_manager_address() {
     let cluster = Cluster::new(7);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = listener.local_addr().unwrap();
@@ -156,15 +156,15 @@ fn what_is_no_manager_is_told_so() {
     let err = try_join();
     assert!(matches!(err, DialError::NotANode { .. }), "{err:?}");
     server.join().unwrap();
-    // Nobody.
+    // Nothing is listening.
     let err = try_join();
     assert!(matches!(err, DialError::Connect { .. }), "{err:?}");
 }
 
 #[test]
-fn a_manager_that_is_silent_is_given_up() {
+fn join_times_out_on_an_unresponsive_manager() {
     let cluster = Cluster::new(7);
-    // The kernel takes the connection, nobody accepts it.
+    // The kernel completes the connection, but the listener never accepts it.
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = listener.local_addr().unwrap();
     let key = NodeKey::generate().unwrap();
@@ -174,7 +174,7 @@ fn a_manager_that_is_silent_is_given_up() {
 }
 
 #[test]
-fn a_joining_board_and_its_manager_may_be_in_1970() {
+fn join_works_with_clocks_at_1970() {
     let cluster = Cluster::new(7);
     let manager = Node::new(cluster.credentials(MANAGER, Role::Manager, BUILD));
     manager.set_clock(0);
@@ -185,7 +185,7 @@ fn a_joining_board_and_its_manager_may_be_in_1970() {
 }
 
 #[test]
-fn a_board_out_of_a_drawer_renews() {
+fn node_with_an_expired_certificate_renews() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = Node::new(cluster.credentials(WORKER, Role::Worker, Wall(NOW.0 - 120 * DAY)));
@@ -201,7 +201,7 @@ fn a_board_out_of_a_drawer_renews() {
     assert!(matches!(asked, Ok(Message::Renew(_))), "{asked:?}");
     worker.endpoint.replace(&renewed.unwrap()).unwrap();
     assert_eq!(refusal(&manager, &worker, Call::Session), None);
-    // A certificate of another node is not taken.
+    // A certificate for another node is rejected.
     let (_, renewed) = renew_as(OTHER_MANAGER);
     assert!(matches!(renewed, Err(DialError::Pki { .. })), "{renewed:?}");
 }

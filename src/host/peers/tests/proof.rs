@@ -1,11 +1,11 @@
-//! What a certificate proves, in any state of the clocks.
+//! Tests of certificate authentication and authorisation, including wrong clocks.
 
 use super::*;
 use crate::model::peer::PROTOCOL_NEWEST;
 use crate::model::validity::Standing;
 
 #[test]
-fn a_certificate_says_who_calls_and_who_answers() {
+fn certificates_identify_both_sides() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = cluster.node(WORKER, Role::Worker);
@@ -35,7 +35,7 @@ fn a_certificate_says_who_calls_and_who_answers() {
 }
 
 #[test]
-fn a_workers_certificate_is_no_managers() {
+fn worker_cannot_make_manager_calls() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = cluster.node(WORKER, Role::Worker);
@@ -46,13 +46,13 @@ fn a_workers_certificate_is_no_managers() {
     for kind in [Call::Session, Call::Renew] {
         assert_eq!(refusal(&manager, &worker, kind), None);
     }
-    // And nobody takes a worker for a manager.
+    // A client does not accept a worker as a manager either.
     let (_, dialled) = call(&worker, &manager, Expected::Node(WORKER), Call::Raft);
     assert!(matches!(dialled, Err(DialError::NotAManager { node: WORKER, .. })), "{dialled:?}");
 }
 
 #[test]
-fn an_address_is_no_identity() {
+fn dial_rejects_a_different_node_at_the_address() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let other = cluster.node(OTHER_MANAGER, Role::Manager);
@@ -65,7 +65,7 @@ fn an_address_is_no_identity() {
 }
 
 #[test]
-fn another_clusters_nodes_are_told_apart_on_both_ends() {
+fn both_sides_reject_another_cluster() {
     // The same ids, another root.
     let (ours, theirs) = (Cluster::new(7), Cluster::new(7));
     let manager = ours.node(MANAGER, Role::Manager);
@@ -74,7 +74,7 @@ fn another_clusters_nodes_are_told_apart_on_both_ends() {
     assert!(matches!(greeted, Err(GreetError::Tls(_))), "{greeted:?}");
     assert!(matches!(dialled, Err(DialError::OtherCluster { .. })), "{dialled:?}");
 
-    // It believes us, as one whose cluster's root was rotated away does: we do not believe it.
+    // The peer trusts our root, as after a root rotation, but we do not trust its root.
     let trusting = theirs.node(OTHER_MANAGER, Role::Manager);
     let root = ours.authority.root().clone();
     trusting.endpoint.trust().set_roots(vec![root]).unwrap();
@@ -84,7 +84,7 @@ fn another_clusters_nodes_are_told_apart_on_both_ends() {
 }
 
 #[test]
-fn a_root_is_replaced_while_all_go_on() {
+fn root_rotation_does_not_interrupt_calls() {
     let (old, new) = (Cluster::new(7), Cluster::new(7));
     let manager = old.node(MANAGER, Role::Manager);
     let worker = old.node(WORKER, Role::Worker);
@@ -102,7 +102,7 @@ fn a_root_is_replaced_while_all_go_on() {
         node.endpoint.trust().set_roots(vec![root.clone()]).unwrap();
     }
     assert_eq!(session(), None);
-    // Whoever missed it is out.
+    // A node that missed the rotation is rejected.
     let late = old.node(WORKER, Role::Worker);
     late.endpoint.trust().set_roots(roots()).unwrap();
     let (_, dialled) = call(&manager, &late, Expected::AnyManager, Call::Session);
@@ -110,7 +110,7 @@ fn a_root_is_replaced_while_all_go_on() {
 }
 
 #[test]
-fn a_removed_node_is_told_so_and_heard_no_more() {
+fn removed_node_is_refused_and_disconnected() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = cluster.node(WORKER, Role::Worker);
@@ -125,20 +125,20 @@ fn a_removed_node_is_told_so_and_heard_no_more() {
     for kind in [Call::Session, Call::Renew] {
         assert_eq!(refusal(&manager, &worker, kind), Some(Refusal::Removed));
     }
-    // And a node calls no manager that was.
+    // A node does not dial a removed manager either.
     worker.endpoint.trust().set_removed([MANAGER].into());
     let (_, dialled) = call(&manager, &worker, Expected::AnyManager, Call::Session);
     assert!(matches!(dialled, Err(DialError::Removed { node: MANAGER, .. })), "{dialled:?}");
 }
 
 #[test]
-fn a_demoted_manager_is_heard_as_a_worker_although_its_certificate_says_more() {
+fn demoted_manager_is_treated_as_a_worker() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let other = cluster.node(OTHER_MANAGER, Role::Manager);
     let (welcomed, dialled) = call(&manager, &other, Expected::AnyManager, Call::Raft);
     let (mut welcomed, mut dialled) = (welcomed.unwrap(), dialled.unwrap());
-    // By a store that does not know yet that it has become a manager, it is not refused.
+    // A stale store that predates the promotion does not cause a refusal.
     let workers = |since| [(OTHER_MANAGER, Wall(since))].into();
     manager.endpoint.trust().set_workers(workers(NOW.0 - DAY));
     assert_eq!(refusal(&manager, &other, Call::Raft), None);
@@ -157,14 +157,14 @@ fn a_demoted_manager_is_heard_as_a_worker_although_its_certificate_says_more() {
     ] {
         assert_eq!(refusal(&manager, &other, kind), refused);
     }
-    // With its next certificate it is what that says.
+    // A newer certificate overrides the demotion.
     let next = cluster.credentials(OTHER_MANAGER, Role::Manager, Wall(NOW.0 + DAY));
     other.endpoint.replace(&next).unwrap();
     assert_eq!(refusal(&manager, &other, Call::Raft), None);
 }
 
 #[test]
-fn who_was_a_manager_is_known_when_it_calls_and_can_be_told_that_it_is_none() {
+fn former_manager_is_recognised_and_can_be_notified() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let other = cluster.node(OTHER_MANAGER, Role::Manager);
@@ -184,7 +184,7 @@ fn who_was_a_manager_is_known_when_it_calls_and_can_be_told_that_it_is_none() {
 }
 
 #[test]
-fn managers_that_were_all_off_for_long_talk_with_each_other() {
+fn managers_with_expired_certificates_can_connect() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let other = cluster.node(OTHER_MANAGER, Role::Manager);
@@ -195,7 +195,7 @@ fn managers_that_were_all_off_for_long_talk_with_each_other() {
 }
 
 #[test]
-fn a_resumed_session_proves_no_more_than_its_certificate() {
+fn resumed_session_is_authorised_again() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = cluster.node(WORKER, Role::Worker);
@@ -216,7 +216,8 @@ fn a_resumed_session_proves_no_more_than_its_certificate() {
     let (greeted, dialled) = dial();
     assert!(matches!(greeted, Err(GreetError::Refused(Refusal::Expired))), "{greeted:?}");
     assert!(matches!(dialled, Err(DialError::Refused { refusal: Refusal::Expired, .. })));
-    // A new certificate begins new sessions: an old one would bring the old certificate along.
+    // A new certificate starts new TLS sessions, since a resumed one would carry the old
+    // certificate.
     let base = Wall(NOW.0 + 120 * DAY);
     worker.endpoint.replace(&cluster.credentials(WORKER, Role::Worker, base)).unwrap();
     assert!(matches!(dial(), (Ok(()), Ok(false))));
@@ -225,7 +226,7 @@ fn a_resumed_session_proves_no_more_than_its_certificate() {
 }
 
 #[test]
-fn an_expired_certificate_may_renew_and_nothing_else() {
+fn expired_certificate_may_only_renew() {
     let cluster = Cluster::new(7);
     let manager = cluster.node(MANAGER, Role::Manager);
     let worker = cluster.node(WORKER, Role::Worker);
@@ -240,21 +241,21 @@ fn an_expired_certificate_may_renew_and_nothing_else() {
 }
 
 #[test]
-fn clocks_in_1970_and_14_years_ahead_keep_nobody_out() {
+fn wrong_clocks_do_not_lock_nodes_out() {
     let cluster = Cluster::new(7);
     let ahead = NOW.0 + 14 * YEAR;
     for (manager_clock, worker_clock, base, expected) in [
         (0, 0, BUILD, None),
         (0, NOW.0, BUILD, None),
         (NOW.0, 0, NOW, None),
-        // Four months later on boards without a clock.
+        // Four months later, on boards without an RTC.
         (0, 0, Wall(0), None),
-        // The caller is ahead: that the answerer's certificate looks old is no matter.
+        // The client's clock is ahead. It ignores that the server's certificate looks expired.
         (NOW.0, ahead, NOW, None),
-        // The answerer is ahead: whoever calls renews, and is in.
+        // The server's clock is ahead. The client is accepted after renewing.
         (ahead, NOW.0, NOW, Some(Refusal::Expired)),
         (ahead, NOW.0, Wall(ahead), None),
-        // And back: what was issued then begins in the future.
+        // The clock is corrected, so certificates issued meanwhile start in the future.
         (NOW.0, NOW.0, Wall(ahead), None),
     ] {
         let manager = Node::new(cluster.credentials(MANAGER, Role::Manager, base));
