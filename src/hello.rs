@@ -1,9 +1,9 @@
-//! A tiny web server that tells its host name: the face that runs inside the image `skep/hello`.
+//! A tiny web server that responds with its hostname. It runs inside the `skep/hello` image.
 //!
-//! One thread, one poll loop, a bounded number of connections with small buffers. HTTP/1.0 and
-//! 1.1 with keep-alive and pipelining; every path gets the same answer. Ends on SIGTERM and
-//! SIGINT, also as process 1, where signals without a handler are not delivered; who is about to ask is
-//! answered first, and told that it is the last answer.
+//! One thread, one poll loop, a bounded number of connections with small buffers. Supports HTTP/1.0
+//! and 1.1 with keep-alive and pipelining; every path gets the same response. Exits on SIGTERM and
+//! SIGINT, also as PID 1, where unhandled signals are not delivered. Connected clients first get
+//! one last response with `Connection: close`.
 
 use std::env;
 use std::io::{self, ErrorKind, Read, Write};
@@ -17,33 +17,32 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::gethostname;
 
-/// The port when the variable `PORT` names none.
+/// The port used when `PORT` is unset.
 const DEFAULT_PORT: u16 = 80;
 
-/// Connections at once; a further one takes the place of the longest idle one.
+/// Connection limit; a new connection evicts the one idle longest.
 const CONNECTIONS_MAX: usize = 256;
 
-/// Bytes of a request's head.
+/// Maximum size of a request head.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
-/// Answers waiting for a client that does not read; beyond, its requests are not read either.
+/// Maximum buffered output per client; beyond it, the server stops reading that client's requests.
 const PENDING_BYTES_MAX: usize = 16 * 1024;
 
-/// A connection that neither asks nor reads for this long is closed.
+/// Idle timeout.
 const IDLE_MAX: Duration = Duration::from_secs(75);
 
-/// Once it is to end: how long it goes on answering, and how long a connection may be quiet meanwhile.
-/// A client may have asked already, and get no time of its machine for a moment.
+/// Drain timeout and idle timeout during shutdown. A client with a request under way may be briefly
+/// starved of CPU.
 const ENDING_MAX: Duration = Duration::from_secs(5);
 const ENDING_IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// Serves until a signal ends it.
 #[must_use]
 pub fn run() -> ExitCode {
     match start() {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            // There is nobody to tell when even this fails.
+            // If stderr fails too, only the exit code is left.
             if writeln!(io::stderr(), "skep hello: {e}").is_err() {
                 return ExitCode::from(2);
             }
@@ -64,7 +63,7 @@ fn start() -> io::Result<()> {
         })?,
         Err(_not_set) => DEFAULT_PORT,
     };
-    // [::] takes both kinds of addresses, unless the machine has no IPv6.
+    // [::] accepts IPv4 and IPv6, unless the host has no IPv6.
     let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))
         .or_else(|_no_ipv6| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
         .map_err(|e| io::Error::new(e.kind(), format!("cannot listen on port {port}: {e}")))?;
@@ -73,11 +72,10 @@ fn start() -> io::Result<()> {
     serve(&listener, &name, stop.as_fd())
 }
 
-/// Answers `Hello from NAME` on the listener until `stop` becomes readable and the clients that there are
-/// have had their last answer.
+/// Serves `Hello from NAME` until `stop` becomes readable and the open connections have drained.
 ///
 /// # Errors
-/// The poll loop itself fails; a connection's failure only ends that connection.
+/// Fails only if the poll loop does; a connection error closes just that connection.
 pub fn serve(listener: &TcpListener, name: &str, stop: BorrowedFd<'_>) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let body = format!("Hello from {name}\n");
@@ -105,7 +103,7 @@ pub fn serve(listener: &TcpListener, name: &str, stop: BorrowedFd<'_>) -> io::Re
         if ready[0] && ends.is_none() {
             ends = Some(now + ENDING_MAX);
             for connection in &mut connections {
-                // Who was quiet until now has a moment, too.
+                // Idle connections get a grace period too.
                 (connection.is_ending, connection.last_use) = (true, now);
             }
         }
@@ -124,7 +122,7 @@ pub fn serve(listener: &TcpListener, name: &str, stop: BorrowedFd<'_>) -> io::Re
     }
 }
 
-/// Takes what waits at the listener. Errors here are about one connection, or pass by themselves.
+/// Accepts pending connections. Errors here affect one connection or are transient.
 fn accept(
     listener: &TcpListener,
     connections: &mut Vec<Connection>,
@@ -166,7 +164,7 @@ struct Connection {
     body_left: u64,
     /// Nothing more is read; closed once everything is written.
     is_last: bool,
-    /// Its next answer is the last one.
+    /// The next response is the last one.
     is_ending: bool,
     last_use: Instant,
 }
@@ -183,12 +181,12 @@ impl Connection {
         !self.is_last && self.output.len() < PENDING_BYTES_MAX
     }
 
-    /// Reads, answers and writes what can be; false when the connection is over.
+    /// Does all I/O possible without blocking. Returns false when the connection is finished.
     fn turn(&mut self, body: &str, now: Instant) -> bool {
         let mut buffer = [0u8; 4096];
         while self.wants_input() {
             match self.stream.read(&mut buffer) {
-                // The client sends no more, but it may well read.
+                // The client has half-closed, but may still read.
                 Ok(0) => self.is_last = true,
                 Ok(count) => {
                     self.last_use = now;
@@ -214,7 +212,7 @@ impl Connection {
         !self.is_last
     }
 
-    /// Answers every whole request in the input.
+    /// Responds to every complete request in the input.
     fn answer(&mut self, body: &str) {
         while !self.is_last {
             let skipped =
@@ -254,7 +252,7 @@ impl Connection {
     }
 }
 
-/// What of a request matters here.
+/// The parts of a request that this server uses.
 struct Request {
     is_head: bool,
     keeps_alive: bool,
@@ -283,7 +281,7 @@ impl Request {
                 _ => {}
             }
         }
-        // A body of unknown length is not read: the answer is the last one.
+        // Chunked bodies are not read, so close after the response.
         keeps_alive &= !is_chunked;
         Some(Self { is_head: method == b"HEAD", keeps_alive, body_bytes })
     }
@@ -310,7 +308,7 @@ mod tests {
 
     use super::*;
 
-    /// A server on a free port; ends when the second value is dropped or written to.
+    /// Starts a server on a free port. It stops when the pipe is dropped or written to.
     fn server() -> (SocketAddr, io::PipeWriter, thread::JoinHandle<io::Result<()>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -354,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_connected_when_it_ends_has_a_last_answer() {
+    fn shutdown_drains_open_connections() {
         let (address, stop, handle) = server();
         let mut kept = TcpStream::connect(address).unwrap();
         kept.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
@@ -375,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_clients_and_many_clients_stall_nobody() {
+    fn slow_and_idle_clients_do_not_block_others() {
         let (address, stop, handle) = server();
         let mut slow = TcpStream::connect(address).unwrap();
         slow.write_all(b"GET / HT").unwrap();

@@ -1,32 +1,31 @@
-//! What the API asks of the daemon, and is told, about the swarm as a whole.
+//! Cluster-level request and response types exchanged between the API and the daemon.
 
 use crate::base::time::Span;
 use crate::model::cluster::Founding;
 use crate::model::node::{Availability, Role};
 
-/// What `init` may say.
+/// Parameters of `swarm init`.
 #[derive(Clone, Debug, Default)]
 pub struct InitRequest {
     /// Address that other nodes reach this one at; empty lets the daemon choose.
     pub advertise: String,
     /// Address to listen at; empty is `0.0.0.0:2377`.
     pub listen: String,
-    /// What the new cluster begins with.
+    /// Initial settings of the new cluster.
     pub founding: Founding,
-    /// How long a node's certificate lives; 90 days where nothing is said.
+    /// Node certificate lifetime; defaults to 90 days.
     pub certificate_life: Option<Span>,
     /// Managers need a key after a restart.
     pub autolock: bool,
-    /// Of a manager: it goes on alone with all that it holds, and the others are out.
+    /// On a manager: keep the cluster state and continue as the only manager.
     pub force_new_cluster: bool,
 }
 
-/// What `join` says.
+/// Parameters of `swarm join`.
 #[derive(Clone, Debug, Default)]
 pub struct JoinRequest {
-    /// Managers, `host[:port]` each; the first that answers is taken.
+    /// Manager addresses, `host[:port]` each; the first to respond is used.
     pub managers: Vec<String>,
-    /// The join token.
     pub token: String,
     /// Address that other nodes reach this one at; empty is the one that the manager sees.
     pub advertise: String,
@@ -36,46 +35,44 @@ pub struct JoinRequest {
     pub availability: Availability,
 }
 
-/// What machines need to join, and what the cluster's certificates hang on.
+/// Join tokens and root CA information.
 #[derive(Clone, Debug, Default)]
 pub struct Tokens {
-    /// The token of workers.
     pub worker: String,
-    /// The token of managers.
     pub manager: String,
-    /// The root certificate (DER); the new one while it takes the place of another.
+    /// The root certificate (DER); the new one during a root rotation.
     pub root: Vec<u8>,
-    /// The subject of that one (DER).
+    /// The root certificate's subject (DER).
     pub root_subject: Vec<u8>,
     /// Its public key (DER).
     pub root_public_key: Vec<u8>,
-    /// That is under way.
+    /// A root rotation is in progress.
     pub rotating: bool,
-    /// How long a node's certificate lives.
+    /// Node certificate lifetime.
     pub life: Span,
 }
 
-/// What a user may change of the cluster's trust.
+/// A user-requested change to the join tokens or the CA.
 #[derive(Clone, Debug)]
 pub enum TrustChange {
-    /// The tokens of these roles are void, and there are new ones.
+    /// Rotates the join tokens of these roles.
     Tokens(Vec<Role>),
-    /// The next certificates.
+    /// Changes how future certificates are issued.
     Certificates {
-        /// How long they live, where that changes.
+        /// The new certificate lifetime, if it changes.
         life: Option<Span>,
-        /// A new root takes the place of the one there is.
+        /// Starts a root rotation.
         new_root: bool,
     },
 }
 
-/// What a user may change of the lock of managers.
+/// A user-requested change to manager autolock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockChange {
-    /// They need a key after a restart.
+    /// Managers need the unlock key after a restart.
     On,
-    /// They need none.
+    /// Disables autolock.
     Off,
-    /// They need another one.
+    /// Rotates the unlock key.
     Rotate,
 }

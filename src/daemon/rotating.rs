@@ -1,13 +1,12 @@
-//! What a leader changes of the cluster's trust as time goes by: gossip's key every twelve hours and
-//! when a node is removed, the root when a user wants that, and all certificates when its clock was
-//! set.
+//! Key and certificate rotation on the leader: the gossip key every twelve hours and after a node
+//! removal, the root CA on request, and all certificates after a wall clock step.
 //!
-//! Each of them is a few steps, and which step is next follows from what the store holds and from the
-//! nodes' sessions: so a new leader goes on where the last one was. A root is trusted everywhere before
-//! it issues, and the one before until every node has a certificate of the new one; a node that is off
-//! holds that up until it comes or is removed.
+//! Each rotation takes several steps. The next step is derived from the store and the node
+//! sessions, so a new leader resumes where the last one stopped. Every node trusts a new root
+//! before it issues certificates, and the old root stays trusted until every node has a certificate
+//! from the new one. An offline node blocks the rotation until it returns or is removed.
 //!
-//! **Invariant:** where nothing is due, nothing is written.
+//! **Invariant:** nothing is written unless a step is due.
 
 use std::sync::mpsc::SyncSender;
 
@@ -24,54 +23,56 @@ use crate::model::node::Role;
 use crate::model::validity::{CERTIFICATE_LIFE_MIN, clock_stepped};
 use crate::model::wire::WireError;
 
-/// Between two changes of gossip's key.
+/// Gossip key rotation interval.
 const KEY_EVERY: Span = Span::from_secs(12 * 3_600);
 
-/// The next key of gossip seals after this long, also where not all nodes say that they know it.
+/// The next gossip key becomes primary after this long, even if some nodes have not acknowledged
+/// it.
 const KEY_KNOWN: Span = Span::from_secs(60);
 
-/// After a step that could not be written.
+/// Retry delay after a failed write.
 const AGAIN: Span = Span::from_secs(5);
 
-/// What a leader keeps of it.
+/// The leader's in-memory rotation state.
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
-    /// Gossip's keys, and when this leader saw them first.
+    /// The gossip keys, and when this leader first saw them.
     keys: Option<(Vec<[u8; 32]>, Time)>,
-    /// A node was removed that knows gossip's key.
+    /// A removed node knows the gossip key.
     key_known: bool,
-    /// The step that is on its way was for that.
+    /// The in-flight step was triggered by `key_known`.
     key_asked: bool,
-    /// The last look at the clocks.
+    /// Clock readings at the last check.
     clocks: Option<Now>,
-    /// The wall clock was set, and certificates are not asked for anew yet.
+    /// The wall clock stepped, and certificate renewal has not been requested yet.
     stepped: bool,
-    /// A step is on its way to the store.
+    /// A step has been proposed and is not committed yet.
     asked: bool,
-    /// Nothing is tried before.
+    /// Earliest time of the next attempt.
     again: Option<Time>,
-    /// The own certificate is asked for not before.
+    /// Earliest time to request renewal of this node's certificate again.
     own_again: Option<Time>,
 }
 
 impl Rotation {
-    /// A node was removed and must not read gossip any more. Where the leader changes just now, it does
-    /// until the key has its time; that its certificate is void is written with the removal.
+    /// Schedules a gossip key rotation to lock out a removed node. If leadership changes right now,
+    /// the node can read gossip until the next periodic rotation. Its certificate is revoked in the
+    /// same write as the removal.
     pub(super) const fn removed(&mut self) {
         self.key_known = true;
     }
 
-    /// What was to be written of the cluster's trust was refused, as on a full disk: not again at once.
+    /// Delays the next attempt if a trust update was rejected, for example on a full disk.
     pub(super) fn refused(&mut self, now: Time, refused: bool) {
         self.again = refused.then(|| now + AGAIN);
     }
 
-    /// Whether something was refused a moment ago.
+    /// Whether the retry delay is still running.
     pub(super) fn waits(&self, now: Time) -> bool {
         self.again.is_some_and(|at| at > now)
     }
 
-    /// When to look although nothing is heard.
+    /// When to reconcile next if no event arrives.
     pub(super) fn deadline(&self, now: Time) -> Option<Time> {
         let key = self
             .keys
@@ -83,7 +84,7 @@ impl Rotation {
 }
 
 impl Brain {
-    /// Does the next step of what is due.
+    /// Proposes the next rotation step, if one is due.
     pub(super) fn look_at_rotation(&mut self, now: Now) {
         let version = self.issuer.as_ref().map_or(0, |issuer| issuer.version);
         let Some(next) = self.next_trust(now) else { return };
@@ -101,7 +102,7 @@ impl Brain {
         }
     }
 
-    /// The trust with the next step done, if one is due.
+    /// The trust record after the next step, if one is due.
     fn next_trust(&mut self, now: Now) -> Option<Result<ClusterTrust, String>> {
         let (Some(lead), Some(issuer)) = (&mut self.lead, &self.issuer) else { return None };
         let store = self.node.seat.as_ref()?.manager.store();
@@ -128,7 +129,8 @@ impl Brain {
             }
             [_, next, ..] => {
                 let known = self.gossip.knowing(next);
-                // A leader that has just begun knows of nobody whether it knows.
+                // A new leader has no sessions yet, which must not count as all nodes
+                // acknowledging.
                 let told = lead.in_session().next().is_some()
                     && lead.in_session().all(|node| known.contains(&node));
                 since >= KEY_KNOWN || told
@@ -148,7 +150,7 @@ impl Brain {
         }
         let mut next = trust.clone();
         if key && trust.gossip_keys.len() == 1 {
-            // Who is removed from now on may know the next key, too.
+            // A node removed from now on may know the next key too.
             lead.rotation.key_asked = std::mem::take(&mut lead.rotation.key_known);
         }
         let base = issuer.base(store);
@@ -161,7 +163,7 @@ impl Brain {
         Some(if key { step_key(&mut next).map(|()| next) } else { Ok(next) })
     }
 
-    /// A step is in the store, or could not be put there.
+    /// Handles the result of a proposed step.
     pub(super) fn rotated(&mut self, done: bool) {
         let now = self.clock.mono();
         if let Some(lead) = &mut self.lead {
@@ -173,7 +175,7 @@ impl Brain {
     }
 }
 
-/// The next step of a root that is replaced.
+/// Advances a root rotation by one step.
 fn step_root(trust: &mut ClusterTrust, now: Wall) {
     if trust.next_key.is_some() {
         log::info!("all nodes trust the new root: it issues from now on");
@@ -184,7 +186,7 @@ fn step_root(trust: &mut ClusterTrust, now: Wall) {
     }
 }
 
-/// The next step of gossip's key: the next one is told, or seals.
+/// Advances a gossip key rotation: distributes the next key, or makes it primary.
 fn step_key(trust: &mut ClusterTrust) -> Result<(), String> {
     if trust.gossip_keys.len() > 1 {
         trust.gossip_keys.remove(0);
@@ -195,7 +197,7 @@ fn step_key(trust: &mut ClusterTrust) -> Result<(), String> {
 }
 
 impl Brain {
-    /// A user wants something else of the cluster's trust.
+    /// Handles a user's request to change the join tokens or the CA.
     pub(super) fn change_trust(
         &mut self,
         change: TrustChange,
@@ -246,17 +248,17 @@ impl Brain {
     }
 }
 
-/// Puts `trust` in the place of the one of this version: a step of a rotation and a user's change may
-/// be made at the same time, and neither is to be lost.
+/// Replaces the trust record only if it is still at `version`, so that a concurrent rotation step
+/// and user change cannot overwrite each other.
 fn replace(trust: &ClusterTrust, version: u64) -> Result<Command, WireError> {
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
     Ok(Command::ReplaceResource { kind, name, version, payload: trust.encode()? })
 }
 
-/// What a manager that has just begun says.
+/// Error returned by a manager that has not loaded the CA yet.
 pub(super) const NOT_READY: &str = "the swarm's certificates are not ready yet, try again";
 
-/// Whether certificates may live so long.
+/// Validates a certificate lifetime.
 ///
 /// # Errors
 /// With Docker's text (swarmkit `manager/controlapi/cluster.go`).
@@ -275,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_key_is_told_before_it_seals() {
+    fn next_gossip_key_is_distributed_before_use() {
         let mut trust = ClusterTrust {
             roots: vec![vec![1]],
             key: Vec::new(),
@@ -295,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_due_again_and_again() {
+    fn deadline_is_never_in_the_past() {
         let at = |secs| Time(0) + Span::from_secs(secs);
         let mut rotation = Rotation { keys: Some((vec![[1; 32]], at(10))), ..Rotation::default() };
         assert_eq!(rotation.deadline(at(10)), Some(at(10 + 12 * 3_600)));
@@ -308,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_below_an_hour_is_refused() {
+    fn lifetime_below_one_hour_is_rejected() {
         assert!(check_life(Span::from_secs(3_599)).is_err());
         assert_eq!(check_life(Span::from_secs(3_600)), Ok(()));
     }

@@ -1,4 +1,4 @@
-//! What the API uses of `host` and `logic`, which it may not import directly.
+//! Re-exports the parts of `host` and `logic` that the API needs but may not import directly.
 
 pub use crate::host::dataplane::DataplaneStats;
 pub use crate::host::images::{

@@ -1,4 +1,4 @@
-//! Turns SIGTERM, SIGINT and SIGHUP (a terminal that is closed) into an event, on a thread that waits for nothing else.
+//! Turns SIGTERM, SIGINT and SIGHUP (terminal closed) into a stop event, on a dedicated thread.
 
 use std::io;
 use std::thread::Builder;
@@ -12,13 +12,13 @@ fn stopping() -> SigSet {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
 }
 
-/// Blocks these signals in this thread and all it starts from now on. Comes before the first other
-/// thread: one in which they are not blocked would take them, and with them the process its end.
+/// Blocks the signals in this thread and in threads it spawns later. Call this before spawning any
+/// thread: a signal delivered to a thread that does not block it would kill the process.
 pub(super) fn block() -> io::Result<()> {
     Ok(stopping().thread_block()?)
 }
 
-/// Waits for the blocked signals on a thread of its own. A second signal ends the process at once.
+/// Waits for the blocked signals on a dedicated thread. A second signal aborts the process.
 pub(super) fn watch(events: Events) -> io::Result<()> {
     let set = stopping();
     Builder::new().name("signals".to_owned()).stack_size(64 << 10).spawn(move || {

@@ -1,6 +1,8 @@
-//! How a node begins: its papers and its log are opened, what runs is found, its threads are started.
+//! Node startup: opens the credentials and the Raft log, recovers running tasks and starts the
+//! threads.
 //!
-//! What runs needs neither papers nor log ([`Hands`]): a locked manager has only that.
+//! Running tasks ([`Hands`]) needs neither credentials nor the log. A locked manager runs only that
+//! part.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -36,13 +38,13 @@ use crate::model::node::Role;
 use crate::model::peer::ManagerAddress;
 use crate::model::task::Task;
 
-/// Reports of a worker are gathered for this long before they are logged.
+/// Worker status reports are batched for this long before they are appended to the Raft log.
 const REPORT_BATCH: Span = Span::from_millis(100);
 
 /// The log is compacted when it has grown by this much since the last snapshot.
 const SNAPSHOT_AFTER_BYTES: u64 = 4 << 20;
 
-/// What runs the tasks of a node; needs no papers and no log.
+/// The components that run a node's tasks. They need no credentials and no Raft log.
 #[derive(Debug)]
 pub(super) struct Hands {
     pub(super) worker: Worker,
@@ -50,10 +52,10 @@ pub(super) struct Hands {
     pub(super) acts: Acts,
 }
 
-/// What a node has besides.
+/// Node state that is only available once the node is unlocked.
 struct Opened {
     credentials: Credentials,
-    /// The root of a cluster that has none in its store yet.
+    /// The root CA of a cluster that has none in its store yet.
     founding: Option<Authority>,
     managers: Vec<ManagerAddress>,
     /// None on a worker.
@@ -62,7 +64,7 @@ struct Opened {
 }
 
 impl Host {
-    /// Recovers the node from its papers, its log and its task folders.
+    /// Recovers the node from its credentials, Raft log and task directories.
     pub(super) fn start_node(
         host: &Arc<Self>,
         identity: &Identity,
@@ -77,10 +79,12 @@ impl Host {
         Self::brain(host, identity, shared, opened, hands).map_err(|failed| failed.0)
     }
 
-    /// The node with papers and log, where only `hands` were there until now, which go on as they are.
+    /// Completes the startup of a locked node. The task components in `hands` keep running
+    /// unchanged.
     ///
     /// # Errors
-    /// With the hands, when papers or log cannot be opened, or the address is taken.
+    /// Returns `hands` with the error if the credentials or the log cannot be opened, or the
+    /// address is in use.
     pub(super) fn unlock_node(
         host: &Arc<Self>,
         identity: &Identity,
@@ -120,7 +124,8 @@ impl Host {
             .map_err(|err| Fatal::new("cannot tell where the managers are", err))
     }
 
-    /// Finds what runs. `known` is what a log says of a task whose record cannot be read.
+    /// Recovers existing tasks and starts the worker. `known` looks up a task in the store when its
+    /// record is unreadable.
     pub(super) fn hands(
         host: &Arc<Self>,
         identity: &Identity,
@@ -145,7 +150,7 @@ impl Host {
                 seed: seed()?,
                 found,
                 fence,
-                // Who joined a cluster has others to take over its tasks.
+                // A node that joined a cluster has peers that can take over its tasks.
                 alone: host.managers()?.is_empty(),
                 earlier: host.known_earlier(),
                 sealed: host.sealed.load(),
@@ -192,8 +197,9 @@ impl Host {
         Ok(Brain::new(node, setting, host.runtime.events()))
     }
 
-    /// What the node proves itself with. One that has made its cluster and has no papers yet, also one
-    /// of a release that knew none, makes them, with a root for the cluster's store.
+    /// Loads the node's credentials. A node that created its cluster and has none yet (including
+    /// one upgraded from a release without certificates) generates them, along with a root CA for
+    /// the store.
     fn credentials(
         &self,
         identity: &Identity,
@@ -212,7 +218,7 @@ impl Host {
         Ok((made, Some(authority)))
     }
 
-    /// The thread of the connections.
+    /// Starts the peer connection thread.
     fn links(
         &self,
         identity: &Identity,
@@ -246,7 +252,7 @@ impl Host {
         .map_err(|err| Fatal::new(format!("cannot listen at {listen} for other nodes"), err))
     }
 
-    /// A manager with what its log holds.
+    /// Recovers a manager from its Raft log.
     fn open_seat(
         &self,
         identity: &Identity,
@@ -274,7 +280,7 @@ impl Host {
         Ok(Seat { manager, log })
     }
 
-    /// A manager without a log: it is told everything.
+    /// Creates a manager with an empty log. The leader replicates the full state to it.
     pub(super) fn new_seat(
         &self,
         identity: &Identity,
@@ -285,7 +291,7 @@ impl Host {
         self.open_seat(identity, shared, vault)
     }
 
-    /// Forgets what a manager of this node held.
+    /// Deletes this node's Raft log.
     pub(super) fn empty_log(&self) -> Result<(), Fatal> {
         empty(&self.data.raft())
     }

@@ -1,8 +1,8 @@
-//! What each action of the worker does on this machine.
+//! Executes the worker's actions on this host.
 //!
-//! Runs on the pool's threads. Every step finds what an earlier try left and goes on from there:
-//! the process may have died between any two of them. The task's folder is made first and goes last,
-//! so that whatever else is there has an owner.
+//! Runs on the thread pool. The process may die between any two steps, so each step resumes from
+//! what an earlier attempt left. The task directory is created first and removed last, so every
+//! other resource has an owner.
 
 mod finding;
 
@@ -45,19 +45,19 @@ pub(super) struct Steps {
     description: NodeDescription,
     clock: Clock,
     boot: String,
-    /// The node leaves: nothing is made any more.
+    /// Set when the node leaves; nothing is created afterwards.
     closed: AtomicBool,
-    /// The fence that is kept: writes are in order, whichever thread comes first.
+    /// The persisted fence. The lock keeps writes from different threads in order.
     kept: Mutex<Fence>,
 }
 
-/// What is to be done to a task.
+/// An action on a task, with its inputs.
 #[derive(Debug)]
 pub(super) struct Work {
     pub(super) action: Action,
-    /// Written beside, whatever the action does.
+    /// Written concurrently with the action, regardless of its outcome.
     pub(super) record: Option<Box<Record>>,
-    /// Keeps the image that was pulled for it.
+    /// Protects the image pulled for this task from removal.
     pub(super) lease: Option<Arc<Lease>>,
 }
 
@@ -68,19 +68,19 @@ impl Work {
     }
 }
 
-/// How an action went.
+/// The result of an action.
 #[derive(Debug)]
 pub(super) enum Performed {
     Ended(Outcome),
-    /// Nothing was done yet: its image is not here.
+    /// Nothing was done, because the image must be pulled first.
     Absent(Absent, Work),
 }
 
-/// Why a step did not work; only the text and whether to try again leave this module.
+/// A failed step. Only the message and the flags leave this module.
 struct Failed {
     err: String,
     temporary: bool,
-    /// It was the container that did not start.
+    /// The container itself failed to start.
     starting: bool,
 }
 
@@ -100,7 +100,7 @@ impl Steps {
         }
     }
 
-    /// From here on no step makes anything.
+    /// Stops all later steps from creating anything.
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
     }
@@ -116,8 +116,8 @@ impl Steps {
         &self.description
     }
 
-    /// Carries out one action and writes the task's record beside it. What is done for the record's
-    /// sake has failed where that could not be written: an address is told to be free behind it.
+    /// Executes one action and writes the task record concurrently. `Clean` and `Remember` fail if
+    /// the write fails, because the task's address is reported free afterwards.
     pub(super) fn perform(&self, task: TaskId, work: Work) -> Performed {
         if let Action::Prepare(prepare) = &work.action {
             match self.absent(&prepare.container.image) {
@@ -127,7 +127,7 @@ impl Steps {
             }
         }
         let Work { action, mut record, lease } = work;
-        // What is never started twice is known to have begun before it does.
+        // For a task that must never run twice, persist the start before starting it.
         if matches!(action, Action::Start { .. })
             && let Some(record) =
                 record.take_if(|it| it.task.spec.restart.condition == RestartCondition::None)
@@ -168,7 +168,7 @@ impl Steps {
         }
     }
 
-    /// Writes a task's record anew; its image and boot stay.
+    /// Rewrites a task record, keeping its image and boot id.
     fn remember(&self, task: TaskId, record: Record) -> Result<(), Failed> {
         let written = TaskRecord::read(&self.data, task).and_then(|old| {
             let Some(TaskRecord { image, boot, .. }) = old else { return Ok(()) };
@@ -178,8 +178,8 @@ impl Steps {
         written.map_err(|err| Failed::host(chain::text(&err)))
     }
 
-    /// Keeps the fence of a newer leader. Where that fails, an older leader may be heard again after
-    /// a restart of the daemon.
+    /// Persists a newer leader's fence. If this fails, the node may accept an older leader after a
+    /// daemon restart.
     pub(super) fn keep_fence(&self, fence: Fence) {
         let mut kept = match self.kept.lock() {
             Ok(kept) => kept,
@@ -194,7 +194,7 @@ impl Steps {
         }
     }
 
-    /// Tells the shims until when containers that must not run twice may run.
+    /// Extends the lease that shims enforce on containers that must not run twice.
     pub(super) fn renew_lease(&self, until: Option<Time>) {
         let until = until.map(|until| self.clock.since_boot(until));
         if let Err(err) = self.runtime.renew_lease(until) {
@@ -205,7 +205,7 @@ impl Steps {
     fn prepare(&self, task: TaskId, prepare: &Prepare) -> Result<Outcome, Failed> {
         let image = self.images.resolve_for_task(&prepare.container.image)?;
         self.still_open()?;
-        // Held until the record names the image: from then on the record keeps it.
+        // Held until the task record references the image and so protects it.
         let lease = self.images.lease(image.id)?;
         std::fs::create_dir_all(self.data.task(task))
             .map_err(|err| Failed::host(format!("cannot make the folder of task {task}: {err}")))?;
@@ -217,8 +217,8 @@ impl Steps {
             image: image.id,
             boot: self.boot.clone(),
         };
-        // By its folder everything of a task is found, so what else there is to do need not wait for
-        // a slow card, only the outcome does. The same goes for nft: nothing runs yet.
+        // The directory is enough to find a task's resources, so only the outcome has to wait for
+        // the record write on a slow SD card. The same applies to nft, since nothing runs yet.
         let missing_mount = std::thread::scope(|scope| {
             let recorded = side(scope, || record.write(&self.data))?;
             let net = Arc::new(task_net(task, prepare));
@@ -256,7 +256,7 @@ impl Steps {
         })?;
         drop(lease);
         if !prepare.files.is_empty() {
-            // A task that has run must find its files after a power cut.
+            // A task that has run must find its files after a power failure.
             self.sealed.flush();
         }
         let prepared = || Outcome::Prepared { check: checks::check(&prepare.task, Some(&image)) };
@@ -276,7 +276,7 @@ impl Steps {
         }
     }
 
-    /// What the container is made from.
+    /// Collects the inputs for creating the container.
     fn inputs(
         &self,
         task: TaskId,
@@ -326,7 +326,7 @@ impl Steps {
     fn remove(&self, task: TaskId) -> Result<Outcome, Failed> {
         self.runtime.clean(task)?;
         self.remove_net(task)?;
-        // The folder goes last: while it is there, somebody finds the rest by it.
+        // Remove the directory last: recovery uses it to find the other resources.
         self.runtime.remove(task)?;
         Ok(Outcome::Removed)
     }
@@ -337,9 +337,9 @@ impl Steps {
         })
     }
 
-    /// The image of a task where it has to be pulled. What is there (or packed of the binary itself)
-    /// goes first, unlike with Docker: a node starts its tasks without a registry, and a service that
-    /// shall follow a tag was given the tag's digest when it was made.
+    /// Returns the task's image if it must be pulled. Unlike Docker, a local or built-in image
+    /// takes precedence: a node can start tasks without a registry, and a service that should
+    /// follow a tag was pinned to the tag's digest at creation.
     fn absent(&self, name: &str) -> Result<Option<Absent>, Failed> {
         match self.images.resolve_for_task(name) {
             Ok(_) => return Ok(None),
@@ -350,7 +350,7 @@ impl Steps {
         Ok(Some(Absent { registry: reference.domain().to_owned(), name: name.to_owned() }))
     }
 
-    /// Pulls an image for tasks, as long as one wants it.
+    /// Pulls an image; cancelled when `unwanted` is set.
     pub(super) fn pull(
         &self,
         name: &str,
@@ -368,7 +368,7 @@ impl Steps {
             Ok(Arc::new(self.images.lease(image.id)?))
         });
         pulled.map_err(|failed| {
-            // Docker's words first, which people look for; then why.
+            // Docker's message first, because users search for it, then the cause.
             let err = format!("No such image: {name}: {}", failed.err);
             Outcome::from(Failed { err, ..failed })
         })
@@ -397,7 +397,7 @@ fn reference(name: &str) -> Result<Reference, Failed> {
     })
 }
 
-/// Runs `work` beside, on a thread that ends with it.
+/// Runs `work` on a scoped thread.
 fn side<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     work: impl FnOnce() -> T + Send + 'scope,
@@ -428,12 +428,12 @@ impl Failed {
         failed
     }
 
-    /// Something of the machine: worth another try.
+    /// A host error, which is worth retrying.
     fn host(err: String) -> Self {
         Self { err, temporary: true, starting: false }
     }
 
-    /// The container did not start, in Docker's words.
+    /// A container start failure, with Docker's message.
     fn starting(err: RuntimeError) -> Self {
         let failed = Self::from(err);
         Self { err: format!("starting container failed: {}", failed.err), starting: true, ..failed }
@@ -455,14 +455,14 @@ impl From<RuntimeError> for Failed {
 
 impl From<ImageError> for Failed {
     fn from(err: ImageError) -> Self {
-        // Docker's word for an image that cannot be had; the task fails and its successor tries
-        // again, later and later.
+        // As in Docker, an unavailable image fails the task, and its replacement retries with
+        // backoff.
         let temporary = matches!(err.kind(), ErrorKind::NoSpace);
         Self { err: chain::text(&err), temporary, starting: false }
     }
 }
 
-/// What the worker is told of a container's end.
+/// Converts a container's exit record for the worker.
 pub(super) const fn exit(record: &ExitRecord) -> Exit {
     Exit {
         code: record.code,

@@ -1,4 +1,4 @@
-//! What a task's network is made of: its addresses, and the files in which its container finds names.
+//! Builds a task's network configuration: its addresses, `/etc/hosts` and `/etc/resolv.conf`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -13,8 +13,8 @@ fn network<'a>(prepare: &'a Prepare, own: &Address) -> Option<&'a Network> {
     prepare.networks.iter().find(|network| network.id == own.network)
 }
 
-/// The network that a task wants: its addresses on the networks that are known. `None` on
-/// the networks `host` and `none`, where the task's address stays unused.
+/// The task's desired addresses on known networks. `None` on the `host` and `none` networks, where
+/// the task's address is unused.
 pub(super) fn task_net(task: TaskId, prepare: &Prepare) -> Option<TaskNet> {
     if prepare.task.spec.is_on_host() || prepare.task.spec.has_no_network() {
         return None;
@@ -29,9 +29,9 @@ pub(super) fn task_net(task: TaskId, prepare: &Prepare) -> Option<TaskNet> {
     Some(TaskNet { task, addresses: own().filter_map(address).collect(), outside: !internal })
 }
 
-/// The text of a task's `/etc/hosts`. A line of the spec is `IP name [alias…]`, or `host-gateway` for this
-/// node; one that is neither was refused when the service was made, and is left out here. On the host's
-/// network it begins with the host's own file.
+/// Renders a task's `/etc/hosts`. A spec line is `IP name [alias…]`, where the IP may be
+/// `host-gateway` for this node. Invalid lines were rejected at service creation and are skipped.
+/// On the host network, the host's own file comes first.
 pub(super) fn hosts(prepare: &Prepare, hostname: &str, gateway: Ipv4Addr) -> String {
     let on_host = prepare.task.spec.is_on_host();
     let node = IpAddr::V4(if on_host { Ipv4Addr::LOCALHOST } else { gateway });
@@ -53,8 +53,8 @@ pub(super) fn hosts(prepare: &Prepare, hostname: &str, gateway: Ipv4Addr) -> Str
     files::render_hosts(hostname, &own_names(prepare), &extra)
 }
 
-/// The addresses that the task's own name stands for. Programs tell the first one to others, so one
-/// on a user's network goes before that of published ports, and the way to the outside is last.
+/// The addresses that the task's hostname resolves to. Programs advertise the first one, so the
+/// order is user networks, ingress, then the gateway bridge.
 fn own_names(prepare: &Prepare) -> Vec<Ipv4Addr> {
     if prepare.task.spec.has_no_network() {
         return vec![Ipv4Addr::LOCALHOST];
@@ -69,10 +69,10 @@ fn own_names(prepare: &Prepare) -> Vec<Ipv4Addr> {
     own.iter().map(|own| own.address).collect()
 }
 
-/// The text of a task's `/etc/resolv.conf`. On a network of the user's, services and tasks have names,
-/// which the node's resolver knows; for all others it asks the host's servers, or those that the service
-/// has chosen. Those that only the task itself may ask it asks alone. On the host's network the host's
-/// own servers can be reached.
+/// Renders a task's `/etc/resolv.conf`. On a user network, the node's resolver answers for services
+/// and tasks and forwards other queries to the host's or the service's servers. Servers that only
+/// the task may query are listed directly. On the host network, the host's own servers are
+/// reachable.
 pub(super) fn resolv_conf(prepare: &Prepare, gateway: Ipv4Addr) -> String {
     let mut host = read("/etc/resolv.conf");
     let on_host = prepare.task.spec.is_on_host();

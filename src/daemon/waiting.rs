@@ -1,4 +1,5 @@
-//! What the brain's loop waits for: events, ends of containers, gossip's news, a deadline.
+//! Waits for the event loop's next input: an event, a container exit, a gossip change or a
+//! deadline.
 
 use async_channel::Receiver;
 use smol::future::FutureExt;
@@ -11,7 +12,7 @@ use crate::host::alarm::Alarm;
 use crate::host::clock::Clock;
 use crate::host::runtime::ExitEvent;
 
-/// Why the loop goes on.
+/// Why the event loop woke up.
 pub(super) enum Wake {
     Event(Event),
     Deadline,
@@ -22,11 +23,11 @@ pub(super) enum Wake {
 pub(super) struct Sources<'a> {
     pub(super) events: &'a Receiver<Event>,
     pub(super) exits: &'a Receiver<ExitEvent>,
-    /// One for any number of changes of what gossip tells.
+    /// Gossip change notifications, coalesced.
     pub(super) gossip: Option<Receiver<()>>,
 }
 
-/// Waits for the first of them.
+/// Waits for the first input or the deadline.
 pub(super) async fn wait(
     sources: Sources<'_>,
     deadline: Option<Time>,
@@ -50,7 +51,7 @@ pub(super) async fn wait(
         let Some(changes) = gossip else { return std::future::pending().await };
         match changes.recv().await {
             Ok(()) => Wake::Event(Event::Gossip),
-            // It is stopped by the brain alone.
+            // Only the event loop stops gossip.
             Err(_) => std::future::pending().await,
         }
     };
@@ -67,7 +68,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Answers the events of a node that is in no swarm, until it is told to make one or to stop.
+/// Handles events while the node is in no swarm, until an init, join or stop request arrives.
 pub(super) async fn idle(events: &Receiver<Event>) -> Option<Event> {
     loop {
         match events.recv().await {
@@ -78,7 +79,7 @@ pub(super) async fn idle(events: &Receiver<Event>) -> Option<Event> {
     }
 }
 
-/// Answers the events of a node that joins a swarm, until it is told to stop.
+/// Handles events while the node is joining a swarm, until a stop request arrives.
 pub(super) async fn joining(events: &Receiver<Event>) {
     loop {
         match events.recv().await {
@@ -103,7 +104,7 @@ fn without_swarm(event: Event) {
         Event::Leave { answer, .. } => reply(&answer, Err(Failure::NotInSwarm)),
         // Nothing runs here.
         Event::GoDown { answer } => reply(&answer, Ok(())),
-        // What a swarm left behind comes too late to matter.
+        // Late events from a previous swarm are ignored.
         Event::Init { .. }
         | Event::Join { .. }
         | Event::Persisted { .. }

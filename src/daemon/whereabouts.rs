@@ -1,4 +1,5 @@
-//! Where nodes are reached, and what a worker's user is told of that. A manager's user sees all nodes.
+//! Node address helpers, and the addresses that a worker shows to its user. A manager lists all
+//! nodes instead.
 
 use std::net::SocketAddr;
 
@@ -11,20 +12,16 @@ use crate::host::peers::PORT;
 use crate::model::node::Node;
 use crate::model::peer::ManagerAddress;
 
-/// What a worker knows of the way to the managers and back.
+/// A worker's own address and its managers' addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Whereabouts {
-    /// The address that others reach it at; empty when there is no way to a manager.
+    /// The address that other nodes use; empty if there is no route to a manager.
     pub address: String,
-    /// Where managers are.
     pub managers: Vec<ManagerAddress>,
 }
 
 impl Handle {
-    /// As this node has it on its disk.
-    ///
-    /// # Errors
-    /// When that cannot be read.
+    /// Reads the addresses from this node's state files.
     pub fn whereabouts(&self) -> Result<Whereabouts, Failure> {
         let failed = |err: &dyn std::error::Error| Failure::Host(chain::text(err));
         let data = self.data();
@@ -33,14 +30,15 @@ impl Handle {
         let told = identity.map(|it| it.advertise).unwrap_or_default();
         let told = told.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
         let hosts = managers.iter().filter_map(|it| it.address.parse::<SocketAddr>().ok());
-        // Without an address of its own to tell, it is the one that managers see.
+        // Without an advertise address, use the source address that managers see.
         let seen = || address::towards(hosts.map(|it| it.ip())).map(|ip| ip.to_string());
         let address = if told.is_empty() { seen().unwrap_or_default() } else { told };
         Ok(Whereabouts { address, managers })
     }
 }
 
-/// `host:port` of a node, by its word; where that names no host, by where it calls from.
+/// A node's `host:port`: the advertised address, or the connection's source IP if no host is
+/// advertised.
 pub(super) fn reached(advertise: &str, from: SocketAddr) -> String {
     let port = advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(PORT);
     match advertise.rsplit_once(':') {
@@ -55,12 +53,12 @@ pub(super) fn host_of(address: &str) -> &str {
     host.trim_matches(['[', ']'])
 }
 
-/// Where a node that has no session takes calls.
+/// The address to dial for a node that has no session.
 pub(super) fn call_address(node: &Node) -> String {
     node.manager.clone().unwrap_or_else(|| at(&node.address, PORT))
 }
 
-/// A host part with a port.
+/// Joins a host and a port.
 pub(super) fn at(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
@@ -70,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_a_node_is_reached() {
+    fn node_address_falls_back_to_source_ip() {
         let v4: SocketAddr = "10.0.0.9:40000".parse().unwrap();
         let v6: SocketAddr = "[fd00::9]:40000".parse().unwrap();
         for (advertise, from, address, host) in [

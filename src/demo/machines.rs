@@ -1,5 +1,5 @@
-//! The demo's machines: their namespaces, cables and daemons. Making them is refused where something
-//! of that name is there; removing them may be repeated.
+//! The demo's simulated machines: network namespaces, veth pairs and daemons. Creation fails if a
+//! name is already in use; removal is idempotent.
 
 use std::fs;
 use std::io;
@@ -21,22 +21,20 @@ use crate::host::start::{self, DaemonOptions};
 /// Where `ip netns` looks for namespaces too.
 const NETNS: &str = "/run/netns";
 
-/// How many machines there are.
 pub(super) const COUNT: u8 = 3;
 
-/// The end of every cable that is not in a machine.
+/// The switch-side address of every veth pair.
 const SWITCH: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 254);
 
-/// How long a daemon may take to end: it stops containers when the node leaves.
+/// Daemon exit timeout; a daemon stops its containers when the node leaves.
 const END_WAIT: Duration = Duration::from_secs(30);
 
-/// The largest packet of a cable.
 const MTU: u32 = 1500;
 
-/// Who made the demo's routes (`RTPROT_STATIC`).
+/// Protocol of the demo's routes (`RTPROT_STATIC`).
 const STATIC: u8 = 4;
 
-/// Names and places of all that the demo makes.
+/// Names and paths of everything the demo creates.
 #[derive(Debug)]
 pub(super) struct Machines {
     name: String,
@@ -49,12 +47,11 @@ impl Machines {
         Ok(Self { name: name.to_owned(), exe: std::env::current_exe()? })
     }
 
-    /// The address of a machine.
     pub(super) const fn address(machine: u8) -> Ipv4Addr {
         Ipv4Addr::new(10, 9, 0, machine)
     }
 
-    /// The name that a machine has for itself and in the swarm.
+    /// A machine's hostname, which is also its node name.
     pub(super) fn host_name(machine: u8) -> String {
         format!("pi-{machine}")
     }
@@ -69,12 +66,11 @@ impl Machines {
         Path::new(NETNS).join(format!("{}-{machine}", self.name))
     }
 
-    /// The namespace in which the cables meet, and from which clients call.
+    /// The namespace that connects the machines, and from which clients send requests.
     pub(super) fn switch(&self) -> PathBuf {
         Path::new(NETNS).join(format!("{}-switch", self.name))
     }
 
-    /// The demo's name.
     pub(super) fn name(&self) -> &str {
         &self.name
     }
@@ -96,7 +92,7 @@ impl Machines {
         self.data().join(machine.to_string())
     }
 
-    /// Makes namespaces and cables and starts the daemons; none is in a swarm.
+    /// Creates the namespaces and veth pairs and starts the daemons, outside any swarm.
     pub(super) fn make(&self) -> Result<()> {
         let ours = (1..=COUNT).map(|machine| self.netns(machine));
         let ours = ours.chain([self.switch(), self.run_root(), self.data()]);
@@ -153,7 +149,7 @@ impl Machines {
         })
     }
 
-    /// Pulls a machine's cable out of the switch, or puts it in again.
+    /// Connects a machine to the switch, or disconnects it.
     pub(super) fn cable(&self, machine: u8, plugged: bool) -> Result<()> {
         let doing = || format!("change the cable of machine {machine}");
         inside(&self.switch(), || {
@@ -186,7 +182,7 @@ impl Machines {
         })
     }
 
-    /// Ends a machine's daemon; false when none runs.
+    /// Signals a machine's daemon and waits for it to exit. Returns false if none is running.
     pub(super) fn end(&self, machine: u8, signal: Signal) -> Result<bool> {
         let Some(pid) = self.daemon(machine) else { return Ok(false) };
         let doing = || format!("end the daemon of {}", Self::host_name(machine));
@@ -206,18 +202,18 @@ impl Machines {
     fn daemon(&self, machine: u8) -> Option<Pid> {
         let root = self.data_root(machine);
         let pid: i32 = fs::read_to_string(root.join("lock")).ok()?.trim().parse().ok()?;
-        // Its number may be another process's by now.
+        // The PID may have been reused.
         let words = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let root = root.as_os_str().as_encoded_bytes();
         let ours = words.split(|byte| *byte == 0).any(|word| word == root);
         ours.then(|| Pid::from_raw(pid))
     }
 
-    /// Removes the machines and all that is theirs.
+    /// Removes the machines and all their resources.
     pub(super) fn remove(&self) -> Result<()> {
         for machine in 1..=COUNT {
             if self.daemon(machine).is_none() && self.data_root(machine).exists() {
-                // Only a daemon can end the containers that it left.
+                // Only a daemon can stop the containers it left behind.
                 self.start(machine)?;
             }
             if self.daemon(machine).is_some() {
@@ -255,7 +251,7 @@ impl Machines {
     }
 }
 
-/// Runs something on a thread inside a namespace, which is made if it is not there.
+/// Runs `work` on a thread inside a network namespace, creating the namespace if needed.
 pub(super) fn inside<T: Send>(netns: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let entered = || {
         enter_or_create(netns).map_err(failed(format!("enter {}", netns.display())))?;
@@ -284,7 +280,7 @@ fn loopback_up() -> Result<()> {
     up().map_err(failed("bring the loopback up"))
 }
 
-/// Brings an end of a cable up, with its address and routes.
+/// Brings up one end of a veth pair, with its address and routes.
 fn plug(
     socket: &mut Socket,
     name: &str,

@@ -1,12 +1,12 @@
-//! `skep demo`: a swarm of three machines on one, and a walk through what a swarm does.
+//! `skep demo`: runs a three-node swarm on one host and gives a scripted tour of it.
 //!
-//! Each machine is a network namespace with a daemon in it that has its own host name and roots; a
-//! fourth namespace joins their cables. Nothing of this machine's own network is touched. The walk
-//! runs the commands that a user would type, as processes of their own, and shows what they print:
-//! it knows no more of the swarm than they tell. It leaves the machines running.
+//! Each machine is a network namespace running a daemon with its own hostname and root directories.
+//! A fourth namespace connects them. The host's network is not changed. The tour runs ordinary CLI
+//! commands as child processes and prints their output. It leaves the machines running.
 //!
-//! What is made has the demo's name: `/run/netns/NAME-*`, `/run/NAME`, `/var/lib/NAME`. `--clean`
-//! removes exactly that. One thread, and a short one for each step inside a namespace.
+//! Everything created is named after the demo: `/run/netns/NAME-*`, `/run/NAME`, `/var/lib/NAME`.
+//! `--clean` removes exactly that. Single-threaded, apart from a short-lived thread for each step
+//! inside a namespace.
 
 mod machines;
 mod walk;
@@ -18,10 +18,10 @@ use std::process::ExitCode;
 use crate::base::chain;
 use machines::Machines;
 
-/// The longest name: those of links and sockets are made of it.
+/// Maximum name length; interface and socket names are derived from the name.
 const NAME_BYTES_MAX: usize = 20;
 
-/// Why the demo cannot go on.
+/// A failed demo step.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing}")]
 struct Failed {
@@ -39,7 +39,7 @@ fn failed<E: Into<Box<dyn Error + Send + Sync>>>(
     |source| Failed { doing, source: source.into() }
 }
 
-/// Shows the demo, or removes what is left of one.
+/// Runs the demo, or cleans up after one.
 #[must_use]
 pub fn run(name: &str, clean: bool) -> ExitCode {
     match demo(name, clean) {
@@ -73,7 +73,7 @@ fn demo(name: &str, clean: bool) -> Result<()> {
     walk::walk(&machines)
 }
 
-/// Writes to standard output at once: commands that follow write there too.
+/// Writes to stdout and flushes, because child processes write there too.
 fn say(text: &str) -> Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(failed("write the output"))

@@ -1,4 +1,4 @@
-//! The walk: each step is a command that is shown, run, and must succeed.
+//! The demo script. Each step prints a command and runs it, and the command must succeed.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,16 +13,16 @@ use nix::unistd::Pid;
 use super::machines::{COUNT, Machines, inside};
 use super::{Result, failed, say};
 
-/// How long anything may take that the walk waits for.
+/// Timeout for each awaited condition.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Between two looks.
+/// Poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// How long a web server may take to answer.
+/// HTTP response timeout.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// The most of an answer that is read.
+/// Maximum response size read.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 
 /// The stack that the demo deploys.
@@ -42,7 +42,7 @@ secrets:
   password: {file: ./password.txt}
 "#;
 
-/// Walks through a swarm's life on machines that are in none.
+/// Runs the script on machines that are not in a swarm yet.
 pub(super) fn walk(machines: &Machines) -> Result<()> {
     let walk = Walk { machines };
     walk.form()?;
@@ -137,7 +137,7 @@ impl Walk<'_> {
         self.run(1, &["service", "ps", "website"])
     }
 
-    /// The first process of a task's container, by the API, which also Docker's clients ask.
+    /// The PID of a task's container, from the Docker API.
     fn pid_of(&self, task: &str) -> std::io::Result<i32> {
         let socket = self.machines.socket(1);
         let mut stream = UnixStream::connect(socket.trim_start_matches("unix://"))?;
@@ -208,7 +208,7 @@ The machines are running.
         ))
     }
 
-    /// Runs a command on a machine for all to see.
+    /// Prints a command and runs it on a machine, showing its output.
     fn run(&self, machine: u8, words: &[&str]) -> Result<()> {
         let name = Machines::host_name(machine);
         say(&format!("\n{name}$ skep {}\n", words.join(" ")))?;
@@ -222,7 +222,7 @@ The machines are running.
         )))
     }
 
-    /// What a command prints, without the line's end.
+    /// Runs a command and returns its trimmed output.
     fn ask(&self, machine: u8, words: &[&str]) -> Result<String> {
         let doing = || format!("run skep {}", words.join(" "));
         let output = self.command(machine, words).output().map_err(failed(doing()))?;
@@ -239,7 +239,7 @@ The machines are running.
         command
     }
 
-    /// Nodes in a state, by pi-2.
+    /// Counts the nodes in `state`, asking pi-2 once it is a manager.
     fn count(&self, state: &str) -> Result<usize> {
         let by = if self.is_manager(2)? { 2 } else { 1 };
         let all = self.ask(by, &["node", "ls", "--format", "{{.Status}}"])?;
@@ -267,7 +267,7 @@ The machines are running.
         Ok(running.map(|(node, _since)| node.to_owned()).collect())
     }
 
-    /// Calls the published port of each machine.
+    /// Sends a request to the published port of each machine.
     fn call_all(&self) -> Result<()> {
         say("\n")?;
         for machine in 1..=COUNT {
@@ -299,7 +299,7 @@ The machines are running.
     }
 }
 
-/// The body of a web server's answer.
+/// Fetches `/` and returns the response body.
 fn get(address: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, ANSWER_MAX)?;
     stream.set_read_timeout(Some(ANSWER_MAX))?;

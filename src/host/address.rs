@@ -1,4 +1,4 @@
-//! The addresses that a node of a swarm listens at and is reached at.
+//! Selects and validates a node's listen and advertise addresses.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -12,14 +12,14 @@ use nix::sys::socket::{
     sockopt,
 };
 
-/// Port that managers and peers talk to each other on.
+/// Default port for node-to-node traffic.
 const PORT_DEFAULT: u16 = 2377;
 
-/// The addresses of an `init`, checked and completed. What is advertised has no host while the machine has no
-/// network: it is seen once there is one.
+/// Validates the `init` addresses and fills in defaults. If the host has no network yet, the
+/// advertise address has no host part; that is detected later.
 ///
 /// # Errors
-/// With Docker's text for an address that is none, or when none can be chosen.
+/// Returns Docker's message if an address is invalid or none can be chosen.
 pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String> {
     let listen = match listen {
         "" => SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT_DEFAULT)),
@@ -43,8 +43,8 @@ pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String>
     Ok((advertise.to_string(), listen.to_string()))
 }
 
-/// The addresses at which others may call this machine, each with its interface. As in Docker, those of the
-/// bridges that Docker makes are none; the links to tasks have link-local ones.
+/// Candidate advertise addresses with their interfaces. As in Docker, Docker's own bridges are
+/// excluded. Task interfaces drop out because their addresses are link-local.
 fn callable() -> Vec<(String, IpAddr)> {
     let found = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
         let (name, address) = (entry.interface_name, entry.address?);
@@ -63,7 +63,7 @@ fn is_dockers(link: &str) -> bool {
         || network.is_some_and(|id| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()))
 }
 
-/// Whether an address is one machine's and known beyond its link.
+/// Whether this is a unicast address that is valid beyond its link.
 const fn is_global(ip: IpAddr) -> bool {
     if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() {
         return false;
@@ -74,9 +74,9 @@ const fn is_global(ip: IpAddr) -> bool {
     }
 }
 
-/// The one address among these that can be meant; of an interface with one of each kind it is that of
-/// version 4, however many of version 6 there are (a home's network gives several). Else, as Docker, this
-/// never guesses: what is advertised, all other nodes will call.
+/// Picks the only candidate address. On a dual-stack interface IPv4 wins, however many IPv6
+/// addresses there are (home networks assign several). Otherwise, like Docker, this never guesses,
+/// because all other nodes will dial the result.
 fn only_one(found: &[(String, IpAddr)]) -> Result<Option<IpAddr>, String> {
     const WHY: &str =
         "could not choose an IP address to advertise since this system has multiple addresses on";
@@ -103,31 +103,30 @@ fn only_one(found: &[(String, IpAddr)]) -> Result<Option<IpAddr>, String> {
     Ok(chosen.map(|(_, ip)| ip))
 }
 
-/// Refuses to listen at what is no address of this machine. What is advertised may be another's: a
-/// router that passes connections on.
+/// Rejects a listen address that is not local. An advertise address need not be: it may belong to a
+/// router that forwards connections.
 fn check_local(listen: SocketAddr) -> Result<(), String> {
-    // A datagram socket takes the address without taking the port from anybody.
+    // Binding a UDP socket to port 0 tests the address without occupying the port.
     match UdpSocket::bind((listen.ip(), 0)) {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(format!(
             "failed to listen on remote API address: listen tcp {listen}: bind: cannot assign \
              requested address - --listen-addr must be an address of this machine"
         )),
-        // Whether the port is free is known when it is taken.
+        // A port conflict is detected at the real bind.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Opens a socket at an address, one of streams to listen with. `0.0.0.0` is every address of this machine,
-/// those of version 6 too, as in Docker: who calls by version 4 then seems to have one of version 6
-/// ([`IpAddr::to_canonical`]).
+/// Binds a socket, and listens if it is a stream socket. As in Docker, `0.0.0.0` includes IPv6, so
+/// IPv4 peers appear with mapped addresses ([`IpAddr::to_canonical`]).
 ///
 /// # Errors
-/// When it is taken, or none of this machine.
+/// The address is in use or not local.
 pub fn open(address: SocketAddr, kind: SockType) -> io::Result<OwnedFd> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
         let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
         match open_at(all, kind) {
-            // No version 6 here.
+            // IPv6 is unavailable.
             Err(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL) => {}
             opened => return Ok(opened?),
         }
@@ -152,8 +151,7 @@ fn open_at(address: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Whether nobody else listens at an address that was chosen: a node that could not listen must not
-/// begin to be one.
+/// Checks that the listen address is free, so that a node that cannot listen never enters a swarm.
 ///
 /// # Errors
 /// With Docker's text.
@@ -167,8 +165,7 @@ pub fn check_free(listen: &str) -> Result<(), String> {
     }
 }
 
-/// The interface in `interface[:port]`, where there is one of that name that has no address yet: it may
-/// get one at any time.
+/// Returns the interface named in `interface[:port]` if it exists but has no address yet.
 #[must_use]
 pub fn without_address(text: &str) -> Option<&str> {
     let name = text.rsplit_once(':').map_or(text, |(name, _)| name);
@@ -193,14 +190,14 @@ fn parse(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::from((*of_link.first()?, port)))
 }
 
-/// The addresses of each of this machine's interfaces at which others may call, by its name.
+/// This host's addresses by interface name.
 #[must_use]
 pub fn links() -> BTreeMap<String, Vec<IpAddr>> {
     let mut links: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for entry in nix::ifaddrs::getifaddrs().into_iter().flatten() {
         let Some(address) = entry.address else { continue };
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-        // One that needs a scope beside it is none to listen at.
+        // Skip IPv6 addresses that need a scope id.
         let v6 = address.as_sockaddr_in6().map(nix::sys::socket::SockaddrIn6::ip);
         let v6 = v6.filter(|ip| !ip.is_unicast_link_local()).map(IpAddr::V6);
         links.entry(entry.interface_name).or_default().extend(v4.or(v6));
@@ -221,14 +218,14 @@ pub fn is_own(ip: IpAddr) -> bool {
     })
 }
 
-/// The address of a machine that began without a network, once it is clear which one that is.
+/// The advertise address of a host that started without a network, once it can be determined.
 #[must_use]
 pub fn settled() -> Option<IpAddr> {
     only_one(&callable()).unwrap_or_else(|_several| routed())
 }
 
-/// The address of this machine that speaks with the first of these hosts to which there is a way, or
-/// else with the outside. None while there is no network but loopback.
+/// The source address for the first routable of `hosts`, or else for outbound traffic. `None` while
+/// there is only loopback.
 #[must_use]
 pub fn towards(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     let of_use = |ip: &IpAddr| match ip {
@@ -249,14 +246,13 @@ pub fn towards(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     ways.chain(outward()).find(of_use)
 }
 
-/// The address that this machine would be seen with from outside; without a default route, the first one of
-/// version 4 that others may call.
+/// The source address of the default route; without one, the first IPv4 candidate.
 fn outward() -> Option<IpAddr> {
     let first = || callable().into_iter().map(|(_, ip)| ip).find(IpAddr::is_ipv4);
     routed().or_else(first)
 }
 
-/// The address on the way out by the default route. Connecting a datagram socket sends nothing.
+/// The source address of the default route. Connecting a datagram socket sends nothing.
 fn routed() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
@@ -270,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_address_is_listened_at_whatever_its_version() {
+    fn wildcard_listens_on_ipv4_and_ipv6() {
         let socket = open("0.0.0.0:0".parse().unwrap(), SockType::Stream).unwrap();
         let listener = TcpListener::from(socket);
         let port = listener.local_addr().unwrap().port();
@@ -282,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_taken_is_told() {
+    fn address_in_use_is_reported() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();
         assert!(check_free(&address).unwrap_err().contains(&address));
@@ -308,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_is_chosen_and_among_several_none() {
+    fn ambiguous_advertise_address_is_an_error() {
         let only = |found: &[(&str, &str)]| {
             let found = found.iter().map(|(link, ip)| ((*link).to_owned(), ip.parse().unwrap()));
             only_one(&found.collect::<Vec<_>>()).map(|ip| ip.map(|ip| ip.to_string()))
@@ -333,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_at_which_nobody_else_calls_are_not_counted() {
+    fn docker_bridges_and_non_global_addresses_are_excluded() {
         for (link, dockers) in [
             ("docker0", true),
             ("docker_gwbridge", true),
@@ -357,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn own_addresses_are_told_from_others() {
+    fn detects_local_addresses() {
         for own in ["127.0.0.1", "::1"] {
             assert!(is_own(own.parse().unwrap()), "{own}");
         }
@@ -369,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn invalid_addresses_are_rejected() {
         for bad in ["0.0.0.0", "no-such-interface", "1.2.3.4:x", "1.2.3.4.5", "::"] {
             assert!(check(bad, "").is_err(), "{bad}");
         }
@@ -377,8 +373,8 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_of_this_machine_are_listened_at() {
-        // For documentation, so nobody has it.
+    fn listen_address_must_be_local() {
+        // Reserved for documentation, so no host has it.
         let refused = check("", "192.0.2.1:2377").unwrap_err();
         assert!(refused.contains("listen tcp 192.0.2.1:2377: bind: cannot assign"), "{refused}");
         for own in ["0.0.0.0:2377", "[::]:2377", "127.0.0.1", "lo:99"] {

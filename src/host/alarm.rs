@@ -1,20 +1,21 @@
 //! A timer for a deadline that keeps moving.
 //!
-//! async-io wakes a thread for each timer that is set, and most of them are not waited for: the next message comes, and
-//! with it a later deadline. So the timer stays where it is while the deadline moves on, and looks again when it rings.
+//! async-io wakes a thread whenever a timer is set, yet most timers never expire: the next message
+//! postpones the deadline. So this timer is not reset when the deadline moves later; it rechecks
+//! the deadline when it fires.
 
 use std::time::{Duration, Instant};
 
 use async_io::Timer;
 
-/// A timer that is this much late is as good as one that is set anew.
+/// The timer is not reset if it would fire at most this much too late.
 const SLACK: Duration = Duration::from_millis(1);
 
-/// Waits for one deadline after the other.
+/// A reusable deadline timer.
 #[derive(Debug)]
 pub struct Alarm {
     timer: Timer,
-    /// When it rings.
+    /// When the underlying timer fires.
     at: Option<Instant>,
 }
 
@@ -25,7 +26,8 @@ impl Default for Alarm {
 }
 
 impl Alarm {
-    /// Ends at the deadline, or up to a millisecond later. May be dropped and called again with any other one.
+    /// Completes at the deadline, or up to a millisecond later. May be cancelled and called again
+    /// with any deadline.
     pub async fn ring(&mut self, deadline: Instant) {
         while Instant::now() < deadline {
             if self.at.is_none_or(|at| at > deadline + SLACK) {
@@ -37,7 +39,7 @@ impl Alarm {
         }
     }
 
-    /// The same after `span`; never, where that cannot be told.
+    /// Completes after `span`, or never if the deadline overflows.
     pub async fn ring_after(&mut self, span: Duration) {
         match Instant::now().checked_add(span) {
             Some(deadline) => self.ring(deadline).await,
@@ -53,19 +55,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_rings_at_the_last_deadline_that_was_asked_for() {
+    fn fires_at_the_most_recent_deadline() {
         smol::block_on(async {
             let mut alarm = Alarm::default();
             let begun = Instant::now();
             let after = |millis| begun + Duration::from_millis(millis);
-            // Forward: the first one rings for nobody.
+            // Moving the deadline later does not reset the timer.
             for millis in [20, 30, 60] {
                 assert_eq!(poll_once(alarm.ring(after(millis))).await, None);
             }
             assert_eq!(alarm.at, Some(after(20)), "it is set once");
             alarm.ring(after(60)).await;
             assert!(begun.elapsed() >= Duration::from_millis(60));
-            // And back.
+            // Moving it earlier does.
             assert_eq!(poll_once(alarm.ring(after(60_000))).await, None);
             alarm.ring(after(80)).await;
             assert!((80..60_000).contains(&begun.elapsed().as_millis()));

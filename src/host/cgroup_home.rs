@@ -1,4 +1,4 @@
-//! Where the daemon and its tasks live among the cgroups.
+//! Chooses and creates the cgroups of the daemon and its tasks.
 //!
 //! - Version 2 under systemd with the units this program brings: the daemon stays in its service's
 //!   cgroup and the tasks go below the delegated cgroup of `skep-tasks.service` beside it. They
@@ -9,8 +9,8 @@
 //! - Version 1 and hybrid: the daemon stays where it is, the tasks are in `/skep-TAG` of each
 //!   hierarchy.
 //!
-//! Not here: the cgroup of a single task, its limits and its removal (`host::runtime`). Only what
-//! is below one's own tag is ever made or removed.
+//! Per-task cgroups and limits are in `host::runtime`. This module only creates or removes cgroups
+//! under this daemon's tag.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -23,16 +23,16 @@ use super::net::Names;
 /// Where the kernel's cgroups are by convention.
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// The unit whose cgroup systemd leaves to us for the tasks.
+/// The systemd unit whose cgroup is delegated for tasks.
 const TASKS_UNIT: &str = "skep-tasks.service";
 
-/// What a task may be limited or counted by.
+/// Controllers used for task limits and accounting.
 const CONTROLLERS: [&str; 6] = ["cpu", "cpuset", "io", "memory", "pids", "hugetlb"];
 
-/// How long the tasks' unit may take to move its process away; it takes milliseconds.
+/// Timeout for the tasks unit to move its process into a leaf; normally takes milliseconds.
 const HOLDER_WAIT: Duration = Duration::from_secs(10);
 
-/// Between two looks at it.
+/// Poll interval during that wait.
 const HOLDER_PAUSE: Duration = Duration::from_millis(10);
 
 /// A step that failed, and on what.
@@ -45,19 +45,16 @@ pub struct CgroupHomeError {
     source: io::Error,
 }
 
-/// Places among the cgroups.
+/// The cgroups of the daemon and its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Home {
     /// The tasks' parent: absolute below the root of each hierarchy.
     pub tasks: String,
-    /// `cgroup.procs` files that a process of the data plane enters so as to be beside the daemon.
+    /// `cgroup.procs` files that a data plane process writes to join the daemon's cgroup.
     pub daemon_procs: Vec<PathBuf>,
 }
 
-/// Finds the home, makes it and moves the daemon there. Doing it again changes nothing.
-///
-/// # Errors
-/// When a cgroup cannot be made or entered.
+/// Creates the cgroups and moves the daemon into its own. Idempotent.
 pub fn enter(data_root: &Path) -> Result<Home, CgroupHomeError> {
     let root = Path::new(ROOT);
     let kind = statfs(root).map_err(|e| failed("look at", root, e.into()))?.filesystem_type();
@@ -84,7 +81,7 @@ pub fn enter(data_root: &Path) -> Result<Home, CgroupHomeError> {
     Ok(Home { tasks: place.tasks, daemon_procs })
 }
 
-/// Removes the places of a daemon that has ended and left no task. One that is not empty stays.
+/// Removes a stopped daemon's cgroups. Non-empty ones are left in place.
 pub fn remove(data_root: &Path) {
     let name = format!("skep-{}", Names::new(data_root).tag);
     let hierarchies = fs::read_dir(ROOT).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -100,7 +97,7 @@ pub fn remove(data_root: &Path) {
     }
 }
 
-/// What is chosen, as paths below the hierarchy's root.
+/// The chosen cgroups, as paths below the hierarchy root.
 #[derive(Debug, PartialEq, Eq)]
 struct Place {
     tasks: String,
@@ -125,8 +122,8 @@ fn tasks_unit(own: &str) -> Option<String> {
     unit.ends_with(".service").then(|| format!("{slice}/{TASKS_UNIT}"))
 }
 
-/// Waits until the unit's own process has moved from the unit's cgroup to a leaf below: while one
-/// is in it, nothing can be passed on to children.
+/// Waits until the unit's process has moved to a leaf cgroup. A cgroup that contains a process
+/// cannot enable controllers for its children.
 fn wait_for_holder(unit: &Path) {
     let procs = unit.join("cgroup.procs");
     let deadline = Instant::now() + HOLDER_WAIT;
@@ -139,11 +136,11 @@ fn wait_for_holder(unit: &Path) {
     }
 }
 
-/// Makes a cgroup whose children can be limited: on the way down every level passes the
-/// controllers on. One that the kernel lacks or that is busy is left out, with a word in the log.
+/// Creates a cgroup and enables the controllers at every level down to it. A missing controller is
+/// skipped; one that cannot be enabled is logged.
 fn open_up(path: &str) -> Result<(), CgroupHomeError> {
     let mut folder = PathBuf::from(ROOT);
-    // systemd passes them on down to the unit; those levels are not ours.
+    // systemd manages the levels above the unit.
     let mut ours = !path.contains(TASKS_UNIT);
     if ours {
         pass_on(&folder);
@@ -195,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_service_has_a_unit_beside_it() {
+    fn tasks_unit_is_derived_only_from_a_service() {
         let unit = tasks_unit("0::/system.slice/skep.service\n");
         assert_eq!(unit.as_deref(), Some("/system.slice/skep-tasks.service"));
         assert_eq!(tasks_unit("0::/user.slice/user-0.slice/session-1.scope\n"), None);
@@ -204,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn daemons_with_other_roots_have_other_places() {
+    fn cgroup_paths_include_the_daemon_tag() {
         let unit = || Some("/system.slice/skep-tasks.service");
         assert_eq!(place("abcd", true, unit()).tasks, "/system.slice/skep-tasks.service/abcd");
         let by_hand = place("abcd", true, None);

@@ -1,7 +1,7 @@
-//! Runs another program to its end, and never longer than it may take.
+//! Runs an external program with a timeout.
 //!
-//! A program that stands still (a dead disk, a lock that nobody frees) must not keep the thread
-//! that waits for it: it is killed with all that it has started.
+//! A hung program (dead disk, lock never released) must not block the calling thread forever, so it
+//! is killed along with its process group.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,32 +16,29 @@ use nix::unistd::Pid;
 
 use super::process;
 
-/// The most that is kept of what a program prints, each way; the rest is read and forgotten.
+/// Maximum output captured per stream; the rest is read and discarded.
 const OUTPUT_BYTES_MAX: usize = 4 << 20;
 
-/// How often it is looked whether the program has ended, on kernels that do not tell (before 5.3).
+/// Exit poll interval on kernels without pidfd (before 5.3).
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// How long a killed program may take to go. One that the kernel holds is not waited for: it goes
-/// when the kernel lets it, and does nothing more.
+/// How long to wait for a killed program. One stuck in the kernel is abandoned: it exits when the
+/// kernel releases it and runs no more code.
 const KILLED_WAIT: Duration = Duration::from_secs(1);
 
-/// Why there is no output.
+/// Error from running a program.
 #[derive(Debug, thiserror::Error)]
 pub enum ChildError {
-    /// It could not be run, or not be talked to.
+    /// Spawning or pipe I/O failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It took too long.
+    /// The program timed out.
     #[error("it did not end within {} s and was killed", .0.as_secs())]
     Late(Duration),
 }
 
-/// Runs a program in a process group of its own, gives it `input`, and waits for its end. After
-/// `limit` the group is killed.
-///
-/// # Errors
-/// When it cannot be run or takes longer.
+/// Runs a program in its own process group, writes `input` to it and waits for it to exit. Kills
+/// the group after `limit`.
 pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<Output, ChildError> {
     let until = Instant::now() + limit;
     let stdin = if input.is_empty() { Stdio::null() } else { Stdio::piped() };
@@ -54,7 +51,7 @@ pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<Outpu
     talked?.ok_or(ChildError::Late(limit))
 }
 
-/// None when the time is up.
+/// Drives the child's pipes until it exits. Returns `None` on timeout.
 fn talk(child: &mut Child, mut input: &[u8], until: Instant) -> io::Result<Option<Output>> {
     let end = process::pidfd(child.id()).ok();
     let mut stdin = child.stdin.take();
@@ -70,8 +67,8 @@ fn talk(child: &mut Child, mut input: &[u8], until: Instant) -> io::Result<Optio
     let (mut out, mut err) = (Vec::new(), Vec::new());
     loop {
         give(&mut stdin, &mut input)?;
-        // Looked at first: what it wrote before its end is in the pipes now. They may stay open
-        // after that, in the hands of what it has started.
+        // Check for exit before reading, so that all output is already in the pipes. Grandchildren
+        // may keep the pipes open afterwards.
         let status = child.try_wait()?;
         take(&mut stdout, &mut out)?;
         take(&mut stderr, &mut err)?;
@@ -98,13 +95,13 @@ fn talk(child: &mut Child, mut input: &[u8], until: Instant) -> io::Result<Optio
     }
 }
 
-/// Writes what fits, and closes the pipe after the last of it.
+/// Writes as much as fits, and closes the pipe after the last byte.
 fn give(pipe: &mut Option<ChildStdin>, input: &mut &[u8]) -> io::Result<()> {
     let Some(open) = pipe else { return Ok(()) };
     match open.write(input) {
         Ok(n) => *input = &input[n..],
         Err(err) if matches!(err.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-        // A child that does not read to the end says why on its standard error.
+        // A child that stops reading explains why on stderr.
         Err(err) if err.kind() == ErrorKind::BrokenPipe => *input = &[],
         Err(err) => return Err(err),
     }
@@ -114,7 +111,7 @@ fn give(pipe: &mut Option<ChildStdin>, input: &mut &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads what is there, and closes the pipe at its end.
+/// Reads what is available, and closes the pipe at EOF.
 fn take<R: Read + Into<OwnedFd>>(pipe: &mut Option<R>, into: &mut Vec<u8>) -> io::Result<()> {
     let mut buf = [0; 4096];
     while let Some(open) = pipe {
@@ -132,7 +129,8 @@ fn take<R: Read + Into<OwnedFd>>(pipe: &mut Option<R>, into: &mut Vec<u8>) -> io
     Ok(())
 }
 
-/// Kills a child with its group. It is not reaped before, so its number is its own.
+/// Kills a child and its process group. The child is not reaped yet, so its PID cannot have been
+/// reused.
 pub(super) fn end(child: &mut Child) {
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
     if let Err(err) = killpg(group, Signal::SIGKILL) {
@@ -142,16 +140,17 @@ pub(super) fn end(child: &mut Child) {
     while matches!(child.try_wait(), Ok(None)) && Instant::now() < until {
         let pause = PollTimeout::try_from(LOOK_EVERY).unwrap_or(PollTimeout::ZERO);
         if poll(&mut [], pause).is_err() {
-            // A signal came: looks again sooner.
+            // Interrupted by a signal: just check again early.
         }
     }
 }
 
-/// A program that never ends, whatever its arguments.
+/// Creates a program that hangs regardless of its arguments.
 #[cfg(test)]
 pub(super) fn program_that_stands_still(name: &str) -> std::path::PathBuf {
     let path = std::env::temp_dir().join(format!("skep-{name}-{}", std::process::id()));
-    // By a process of its own: no other thread can then hold it open for writing (ETXTBSY).
+    // Written by a separate process, so that no other thread can hold it open for writing
+    // (ETXTBSY).
     let script = "printf '#!/bin/sh\\nsleep 1000\\n' > $0 && chmod +x $0";
     let made = Command::new("sh").args(["-c", script]).arg(&path).status();
     assert!(made.is_ok_and(|status| status.success()), "{path:?}");
@@ -177,7 +176,7 @@ mod tests {
         assert_eq!(done.status.code(), Some(3));
         let input = vec![b'x'; 1 << 20];
         assert_eq!(run(&mut Command::new("cat"), &input, LONG).unwrap().stdout, input);
-        // One that does not read is no error here.
+        // A child that ignores its input is not an error.
         assert!(run(&mut shell("exec <&-; sleep 0.1"), &input, LONG).unwrap().status.success());
         assert!(matches!(
             run(&mut Command::new("/nonexistent"), b"", LONG),
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_leaves_behind_is_not_waited_for() {
+    fn does_not_wait_for_grandchildren() {
         let begun = Instant::now();
         let done = run(&mut shell("sleep 30 & echo $!"), b"", LONG).unwrap();
         assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
@@ -195,10 +194,10 @@ mod tests {
     }
 
     #[test]
-    fn one_that_takes_too_long_is_killed_with_all_of_its_processes() {
+    fn timeout_kills_the_process_group() {
         let name = format!("1{}", std::process::id());
         let limit = Duration::from_millis(300);
-        // It reads nothing, so its input does not end either.
+        // The child never reads, so writing its input never completes either.
         let late =
             run(&mut shell(&format!("sleep {name} & sleep {name}")), &vec![0; 1 << 20], limit);
         assert!(matches!(late, Err(ChildError::Late(_))), "{late:?}");

@@ -1,5 +1,5 @@
-//! The one place that reads clocks: monotonic time for deadlines, wall time for people, and the id
-//! of this boot. It never sets one and trusts the wall clock with nothing.
+//! Clock access: monotonic time for deadlines, wall time for display, and the boot id. This module
+//! never sets a clock and does not rely on the wall clock being right.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -10,11 +10,11 @@ use nix::time::{ClockId, clock_gettime};
 
 use crate::base::time::{Now, Time, Wall};
 
-/// The kernel's id of this boot: 36 characters, new at each start of the machine.
+/// The kernel's boot id: 36 characters, regenerated at each boot.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// When this program was built, in seconds since 1970: what the build says (`SOURCE_DATE_EPOCH`), at
-/// least the day of this source. A system clock before it is not set.
+/// Build time in Unix seconds: `SOURCE_DATE_EPOCH`, but no earlier than the date of this source. A
+/// system clock before this time is considered unset.
 const BUILD_SECS: u64 = {
     const SOURCE: u64 = 1_793_491_200;
     let told = match option_env!("SOURCE_DATE_EPOCH") {
@@ -24,22 +24,21 @@ const BUILD_SECS: u64 = {
     if told > SOURCE { told } else { SOURCE }
 };
 
-/// Clocks whose monotonic origin is the moment this was made. Copies agree. The monotonic one goes on
-/// while the machine sleeps, as it does for all that wait for this node.
+/// A clock whose monotonic origin is its creation time; copies agree. Monotonic time advances
+/// during suspend, as it does for the peers waiting on this node.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// Since the boot.
+    /// Time since boot at creation.
     origin: Duration,
 }
 
 impl Clock {
-    /// Starts counting.
     #[must_use]
     pub fn new() -> Self {
         Self { origin: since_boot() }
     }
 
-    /// Both clocks.
+    /// Reads the monotonic and wall clocks.
     #[must_use]
     pub fn now(&self) -> Now {
         Now { mono: self.mono(), wall: wall() }
@@ -52,14 +51,15 @@ impl Clock {
         Time(u64::try_from(passed.as_micros()).unwrap_or(u64::MAX))
     }
 
-    /// When the monotonic clock shows `at`; now where that is over, or further away than can be told.
+    /// Converts `at` to an `Instant`. Returns the current instant if `at` is in the past or would
+    /// overflow.
     #[must_use]
     pub fn instant(&self, at: Time) -> Instant {
         let now = Instant::now();
         now.checked_add(at.since(self.mono()).as_std()).unwrap_or(now)
     }
 
-    /// What the kernel's `CLOCK_BOOTTIME` shows then, on which other processes agree.
+    /// Converts `at` to `CLOCK_BOOTTIME`, which is comparable across processes.
     #[must_use]
     pub fn since_boot(&self, at: Time) -> Duration {
         self.origin.saturating_add(Duration::from_micros(at.0))
@@ -67,7 +67,7 @@ impl Clock {
 }
 
 fn since_boot() -> Duration {
-    // Linux has it since 2.6.39.
+    // Available since Linux 2.6.39.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
 }
 
@@ -77,7 +77,7 @@ impl Default for Clock {
     }
 }
 
-/// The wall clock; 1970 where it is set to something before.
+/// The wall clock, clamped to the Unix epoch.
 #[must_use]
 pub fn wall() -> Wall {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -92,13 +92,13 @@ pub fn wall() -> Wall {
     })
 }
 
-/// A file of seconds that the wall clock is ahead by.
+/// A file that holds a wall clock offset in seconds.
 static OFFSET: OnceLock<PathBuf> = OnceLock::new();
 
-/// Lets the wall clock of this process be wrong by the seconds in a file, which is read at each look.
-/// For tests alone: of all clocks the kernel keeps, a namespace of its own has not that one.
+/// Offsets this process's wall clock by the seconds in `file`, which is reread on every call. For
+/// tests only: time namespaces do not cover the wall clock.
 pub fn set_wrong_by(file: PathBuf) {
-    // A second file would be another test's.
+    // The first file set wins.
     if OFFSET.set(file).is_err() {
         log::debug!("the wall clock is wrong by another file already");
     }
@@ -110,7 +110,7 @@ pub const fn build() -> Wall {
     Wall(BUILD_SECS * 1_000_000)
 }
 
-/// A decimal number; anything else ends the build.
+/// Parses a decimal number; invalid input fails the build.
 const fn decimal(text: &[u8]) -> u64 {
     let (mut value, mut place) = (0, 0);
     while place < text.len() {
@@ -121,7 +121,7 @@ const fn decimal(text: &[u8]) -> u64 {
     value
 }
 
-/// The id of this boot: what was running under another one is not running.
+/// The current boot id. Processes recorded under another boot id are no longer running.
 ///
 /// # Errors
 /// When `/proc` is not mounted.
@@ -135,7 +135,7 @@ mod tests {
     use crate::base::time::Span;
 
     #[test]
-    fn time_goes_on_and_the_boot_stays() {
+    fn time_is_monotonic_and_boot_id_is_stable() {
         let clock = Clock::new();
         let copy = clock;
         let first = clock.mono();

@@ -1,8 +1,9 @@
-//! The daemon's side of the data plane: finds or starts the proxy and keeps it told.
+//! The daemon's client for the data plane proxy: finds or starts the proxy and keeps its routes up
+//! to date.
 //!
-//! Blocking, with a deadline for every call; used from one thread. The proxy outlives the daemon:
-//! what is here holds no process, only a connection, and starts another proxy when the one that was
-//! there has died. [`Dataplane::set_routes`] takes the whole table each time and sends what differs.
+//! Blocking, with a deadline on every call; used from one thread. The proxy outlives the daemon, so
+//! the client owns only a connection, and starts a new proxy if the old one has died.
+//! [`Dataplane::set_routes`] takes the full table and sends the difference.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -26,14 +27,14 @@ pub const SOCKET_NAME: &str = "proxy.sock";
 /// Name of the proxy's log in the exec root; at most 64 KiB of each proxy.
 pub const LOG_NAME: &str = "proxy.log";
 
-/// How often a call is tried with another proxy when the one it talked to died.
+/// Maximum attempts per call when the proxy dies during it.
 const TRIES_MAX: u32 = 3;
 
-/// How often a proxy is started where none answers.
+/// Maximum attempts to start a proxy.
 const STARTS_MAX: u32 = 7;
 
-/// The pause after the first start that failed; each later one is longer by as much. In all these are some seconds:
-/// where another proxy has the lock, a slow disk may hold up its socket for so long.
+/// Linear backoff step between failed starts. The total is a few seconds, because a slow disk can
+/// delay the socket of another proxy that holds the lock for that long.
 const START_PAUSE: Duration = Duration::from_millis(200);
 
 /// How the proxy of an exec root is found and started.
@@ -41,40 +42,38 @@ const START_PAUSE: Duration = Duration::from_millis(200);
 pub struct DataplaneConfig {
     /// Where the control socket, the lock and the log of the proxy are.
     pub exec_root: PathBuf,
-    /// The daemon's data root: the proxy derives from it what the packet rules hand to it. Without one
-    /// it carries published ports only.
+    /// The daemon's data root, from which the proxy derives what the packet rules redirect to it.
+    /// Without it, the proxy serves only published ports.
     pub data_root: Option<PathBuf>,
     /// The program to start, `skep` itself.
     pub binary: PathBuf,
-    /// Name of this build: a proxy of another build is taken over by one of this build.
+    /// This build's name. A proxy from another build is replaced by takeover.
     pub build: String,
     /// `cgroup.procs` files that the proxy enters, one for each hierarchy.
     pub cgroup_procs: Vec<PathBuf>,
-    /// The longest that one call may take.
+    /// Timeout for each call.
     pub deadline: Duration,
 }
 
-/// What failed between the daemon and the proxy.
+/// Error from starting or controlling the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum DataplaneError {
     /// The program cannot be run.
     #[error("cannot run {binary} to start the proxy")]
     Run {
-        /// The program.
         binary: PathBuf,
-        /// Why.
         source: std::io::Error,
     },
-    /// It ran and gave up.
+    /// The proxy exited during startup.
     #[error("the proxy did not start: {0}")]
     Start(String),
-    /// It did not say in time whether it started.
+    /// Startup timed out.
     #[error("the proxy did not start within {0:?}")]
     StartLate(Duration),
     /// The control socket failed.
     #[error("cannot talk to the proxy")]
     Control(#[source] ControlError),
-    /// It answered that it will not.
+    /// The proxy rejected the request.
     #[error("the proxy refused: {0}")]
     Refused(Reason),
 }
@@ -92,30 +91,27 @@ pub struct Dataplane {
 struct Link {
     channel: Channel,
     welcome: Welcome,
-    /// What it has in force, when this side knows.
+    /// The table and version that the proxy has applied, if known.
     acked: Option<(RouteTable, u64)>,
     errors: Vec<PortError>,
-    /// What it was told that this node proves itself with.
+    /// The node credentials last sent to the proxy.
     identity: Option<Identity>,
 }
 
 /// All counters of the proxy.
 #[derive(Clone, Debug, Default)]
 pub struct DataplaneStats {
-    /// Of the process.
+    /// Process-wide counters.
     pub totals: Totals,
-    /// Of each listener.
+    /// Per-listener counters.
     pub routes: Vec<RouteStats>,
-    /// What it has with the proxies of other nodes.
+    /// Counters for connections to other nodes' proxies.
     pub peers: Vec<PeerStats>,
 }
 
 impl Dataplane {
-    /// Finds the proxy of the exec root, starts one where there is none, and has one of this build
-    /// take over from one of another.
-    ///
-    /// # Errors
-    /// When no proxy can be started or talked to.
+    /// Connects to the exec root's proxy. Starts one if none is running, or starts a takeover if it
+    /// is from another build.
     pub fn connect_or_spawn(config: DataplaneConfig) -> Result<Self, DataplaneError> {
         let until = Deadline::after(config.deadline);
         let mut dataplane = Self { config, link: None, last: RouteTable::new(), identity: None };
@@ -126,7 +122,7 @@ impl Dataplane {
     /// Like [`Self::connect_or_spawn`], but `None` where no proxy runs.
     ///
     /// # Errors
-    /// When one runs and cannot be talked to.
+    /// A proxy is running but the handshake fails.
     pub fn connect(config: DataplaneConfig) -> Result<Option<Self>, DataplaneError> {
         let until = Deadline::after(config.deadline);
         let mut dataplane = Self { config, link: None, last: RouteTable::new(), identity: None };
@@ -140,27 +136,24 @@ impl Dataplane {
         }
     }
 
-    /// Puts `table` in force, whatever was before; connections of listeners that stay go on.
-    /// `Applied::errors` names the ports that could not be opened: each call tries those again.
+    /// Applies `table`; connections on retained listeners are unaffected. `Applied::errors` lists
+    /// ports that could not be opened; every call retries them.
     ///
     /// # Errors
-    /// When the proxy cannot be told; the table is then told with the next call.
+    /// If the update fails, the next call sends the table again.
     pub fn set_routes(&mut self, table: &RouteTable) -> Result<Applied, DataplaneError> {
         self.last.clone_from(table);
         self.persist(|link, table, until| link.set_routes(table, until))
     }
 
-    /// What the node proves itself with to other nodes' proxies, from the next call on; without it
-    /// only tasks of this node are reached.
+    /// Sets the credentials for authenticating to other nodes' proxies, effective from the next
+    /// call. Without them, only local tasks are reachable.
     pub fn identify(&mut self, identity: Option<Identity>) {
         self.identity = identity;
     }
 
-    /// The counters of the proxy, asked from beside: its routes stay as they are. `None` where none
-    /// runs.
-    ///
-    /// # Errors
-    /// When one runs and cannot be asked.
+    /// Reads the proxy's counters over a separate connection, without changing its routes. `None`
+    /// if no proxy is running.
     pub fn look(config: DataplaneConfig) -> Result<Option<DataplaneStats>, DataplaneError> {
         let until = Deadline::after(config.deadline);
         let link = Self::connect(config)?.and_then(|it| it.link);
@@ -168,24 +161,18 @@ impl Dataplane {
     }
 
     /// The proxy's counters.
-    ///
-    /// # Errors
-    /// When it cannot be asked.
     pub fn stats(&mut self) -> Result<DataplaneStats, DataplaneError> {
         self.persist(|link, _, until| link.stats(until))
     }
 
-    /// The proxy's process and build, as it said last.
+    /// The proxy's process and build, from the last handshake.
     #[must_use]
     pub fn welcome(&self) -> Option<&Welcome> {
         self.link.as_ref().map(|link| &link.welcome)
     }
 
-    /// Ends the proxy; with `drain` its connections may end by themselves first. Nothing to do
-    /// where none runs. The proxies that it took over from end too.
-    ///
-    /// # Errors
-    /// When it is there and cannot be told.
+    /// Stops the proxy and any proxies it took over from. With `drain`, open connections may finish
+    /// first. Does nothing if no proxy is running.
     pub fn shutdown(mut self, drain: bool) -> Result<(), DataplaneError> {
         let until = Deadline::after(self.config.deadline);
         let link = match self.link.take() {
@@ -204,7 +191,7 @@ impl Dataplane {
         if drain {
             return Ok(());
         }
-        // It is gone when its end of the connection is.
+        // The connection closes when the proxy exits.
         match link.channel.recv(until) {
             Err(ControlError::Gone) => Ok(()),
             Ok(other) => Err(unexpected(&other.message)),
@@ -212,7 +199,7 @@ impl Dataplane {
         }
     }
 
-    /// Does it, and does it again with another proxy when this one is gone.
+    /// Runs `work`, retrying with a new proxy if the current one has died.
     fn persist<T>(
         &mut self,
         mut work: impl FnMut(&mut Link, &RouteTable, Deadline) -> Result<T, DataplaneError>,
@@ -236,7 +223,7 @@ impl Dataplane {
                 Err(_) | Ok(_) => false,
             };
             if result.is_err() {
-                // Half of an answer may be under way.
+                // A partial response may still be in flight.
                 self.link = None;
             }
             if !again || tries == TRIES_MAX || until.is_over() {
@@ -263,8 +250,8 @@ impl Dataplane {
                 Err(ControlError::Nobody { .. } | ControlError::Gone) => self.start(false, until),
                 Err(e) => return Err(DataplaneError::Control(e)),
             };
-            // Another daemon may have started one at the same moment, which does not listen yet, or the
-            // one that was asked has just ended: look once more.
+            // Another daemon may have just started a proxy that is not listening yet, or the old
+            // proxy has just exited. Retry.
             let pause = START_PAUSE * tries;
             match started {
                 Ok(()) => {}
@@ -294,7 +281,7 @@ impl Dataplane {
     fn start(&self, takeover: bool, until: Deadline) -> Result<(), DataplaneError> {
         let config = &self.config;
         let mut command = Command::new(&config.binary);
-        // What was meant for the daemon (where it reports to systemd) is not for the proxy.
+        // The proxy must not inherit the daemon's environment, such as the systemd notify socket.
         command.env_clear().arg("proxy").arg("--detach");
         command.arg("--control").arg(config.exec_root.join(SOCKET_NAME));
         command.arg("--log").arg(config.exec_root.join(LOG_NAME));
@@ -314,7 +301,7 @@ impl Dataplane {
         failpoint::hit(Point::ProxyStarted);
         let pid = child.id();
         let (done, wait) = std::sync::mpsc::sync_channel(1);
-        // Waits beside, so that a program that hangs does not hold this thread.
+        // Wait on another thread, so that a hung program cannot block this one.
         let waiter = std::thread::Builder::new().name("proxy-start".to_owned());
         waiter
             .spawn(move || {
@@ -358,7 +345,7 @@ impl Link {
         };
         match self.ask(&Message::Identity(identity.clone()), until)? {
             Message::Applied(_) => {}
-            // Published ports of this node go on without it.
+            // This node's published ports keep working without the certificate.
             Message::Refused(refused) => {
                 log::error!("the proxy does not take this node's certificate: {}", refused.reason);
             }
@@ -386,7 +373,7 @@ impl Link {
             Message::Applied(applied) if applied.version == version => {
                 Ok(self.remember(table, applied))
             }
-            // Somebody else told it another table: this side's is the one that counts.
+            // Another client changed the table; overwrite it with ours.
             Message::Refused(refused) if refused.reason == Reason::OtherVersion => {
                 let all = table.since(&RouteTable::new());
                 let version = refused.version + 1;

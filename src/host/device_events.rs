@@ -1,7 +1,8 @@
-//! Hears when devices of this machine come or go (a USB stick, a camera), without a timer.
+//! Watches `/dev` with inotify for added and removed devices (a USB stick, a camera).
 //!
-//! What changed is not read: who waits looks at the devices there are. Each folder of them is watched: what has no
-//! driver comes into that of its USB bus alone, and a link, as in `/dev/serial/by-id`, later than what it names.
+//! Event contents are ignored; the caller rescans the devices. Subdirectories are watched too: a
+//! device without a driver appears only under its USB bus, and symlinks such as those in
+//! `/dev/serial/by-id` appear after their target.
 
 use std::fs::{self, DirEntry, Metadata};
 use std::io;
@@ -12,14 +13,13 @@ use async_io::Async;
 use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
-/// Where the kernel makes them.
 const FOLDER: &str = "/dev";
 
-/// Folders that are watched; what is deeper is left out first. A board has some thirty.
+/// Maximum watched directories; the deepest are dropped first. A typical board has about thirty.
 const WATCHES_MAX: usize = 256;
 
-/// No devices of the machine: the terminals of who is logged in just now, what this process has open, every
-/// device once more by its number, and what programs share.
+/// Paths that are not host devices: login terminals, this process's descriptors, aliases by device
+/// number, and IPC file systems.
 const NOT_MEANT: [&str; 9] = [
     "/dev/pts",
     "/dev/stdin",
@@ -32,8 +32,8 @@ const NOT_MEANT: [&str; 9] = [
     "/dev/hugepages",
 ];
 
-/// Whether this is a device of the machine, or a folder that may hold some: not one where anybody may put
-/// something.
+/// Whether this is a host device or a directory that may contain some. World-writable directories
+/// are excluded.
 #[must_use]
 pub fn is_meant(entry: &DirEntry) -> bool {
     let path = entry.path();
@@ -41,7 +41,7 @@ pub fn is_meant(entry: &DirEntry) -> bool {
     !NOT_MEANT.iter().any(|it| path == Path::new(it)) && !entry.metadata().is_ok_and(is_open)
 }
 
-/// A watch of the machine's devices.
+/// A watcher for device changes.
 #[derive(Debug)]
 pub struct DeviceEvents {
     inotify: Async<Inotify>,
@@ -49,10 +49,7 @@ pub struct DeviceEvents {
 }
 
 impl DeviceEvents {
-    /// Begins to watch.
-    ///
-    /// # Errors
-    /// When the kernel lets nobody watch.
+    /// Starts watching.
     pub fn open() -> io::Result<Self> {
         Self::of(Path::new(FOLDER))
     }
@@ -64,10 +61,7 @@ impl DeviceEvents {
         Ok(events)
     }
 
-    /// Waits until one has come or gone.
-    ///
-    /// # Errors
-    /// When the watch fails.
+    /// Waits until a device is added or removed.
     pub async fn changed(&self) -> io::Result<()> {
         self.inotify.readable().await?;
         loop {
@@ -79,18 +73,19 @@ impl DeviceEvents {
         }
     }
 
-    /// Watches the folders that there are by now: a watch ends with its folder. One that is watched stays so.
+    /// Adds watches for the current directories, since a watch is dropped with its directory.
+    /// Existing watches are unaffected.
     fn watch(&self) -> io::Result<()> {
         let changes =
             AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVED_TO;
         let mut folders = vec![self.folder.clone()];
         let mut at = 0;
         while let Some(folder) = folders.get(at) {
-            // Before it is read: what comes in between is told.
+            // Watch before listing, so that no change in between is missed.
             match self.inotify.get_ref().add_watch(folder, changes) {
                 Ok(_) => {}
                 Err(errno) if at == 0 => return Err(errno.into()),
-                // It is gone again, or the kernel has no more watches.
+                // The directory is gone, or the kernel's watch limit is reached.
                 Err(errno) => log::debug!("{} is not watched: {errno}", folder.display()),
             }
             let entries = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -111,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_that_come_later_or_come_back_are_watched() {
+    fn new_and_recreated_directories_are_watched() {
         let root = std::env::temp_dir().join(format!("skep-devices-{}", std::process::id()));
         let bus = root.join("bus/usb/001");
         fs::create_dir_all(&bus).unwrap();

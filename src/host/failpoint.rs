@@ -1,9 +1,8 @@
-//! Named points at which a test may kill the process, as a power cut would.
+//! Named points at which a test can kill the process, to simulate a power failure.
 //!
-//! Not for failures that are returned. Unarmed, a point costs one relaxed load. Armed by
-//! `--failpoint NAME[:N]` or `SKEP_FAILPOINT`, the N-th pass of that point sends SIGKILL to the
-//! own process. A point that is not in the list below does not compile, and tests go through
-//! [`Point::ALL`].
+//! Fail points do not inject errors. An unarmed point costs one relaxed load. When armed with
+//! `--failpoint NAME[:N]` or `SKEP_FAILPOINT`, the N-th hit makes the process send itself SIGKILL.
+//! Every point must be in the list below, and tests iterate over [`Point::ALL`].
 
 use std::env::VarError;
 use std::str::FromStr;
@@ -90,19 +89,18 @@ points! {
 
 /// Zero, or the armed point plus one.
 static ARMED: AtomicU16 = AtomicU16::new(0);
-/// Passes of the armed point that are left.
+/// Hits remaining until the kill.
 static PASSES: AtomicU32 = AtomicU32::new(0);
 
-/// What `--failpoint` takes: a name, and at which pass it kills.
+/// A parsed `--failpoint` value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Armed {
-    /// Where.
     pub point: Point,
-    /// At which pass; at least 1.
+    /// The hit that kills the process; at least 1.
     pub pass: u32,
 }
 
-/// The text names no point.
+/// An invalid `--failpoint` value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no fail point \"{text}\": NAME or NAME:PASS is needed, NAME one of {}", names())]
 pub struct NoSuchPoint {
@@ -136,7 +134,7 @@ pub fn arm(armed: Armed) {
     ARMED.store(armed.point as u16 + 1, Ordering::Release);
 }
 
-/// What `SKEP_FAILPOINT` names. Read once, when the daemon starts.
+/// Parses `SKEP_FAILPOINT`. Read once, at daemon startup.
 pub fn from_environment() -> Result<Option<Armed>, NoSuchPoint> {
     match std::env::var("SKEP_FAILPOINT") {
         Ok(text) => text.parse().map(Some),
@@ -147,7 +145,7 @@ pub fn from_environment() -> Result<Option<Armed>, NoSuchPoint> {
     }
 }
 
-/// Passes a point.
+/// Counts a hit, and kills the process if it is the armed one.
 #[inline]
 pub fn hit(point: Point) {
     if ARMED.load(Ordering::Relaxed) == point as u16 + 1 {
@@ -170,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_told_apart_and_parse_back() {
+    fn names_are_unique_and_round_trip() {
         for (place, point) in Point::ALL.iter().enumerate() {
             assert!(Point::ALL[..place].iter().all(|other| other.name() != point.name()));
             assert_eq!(point.name().parse(), Ok(Armed { point: *point, pass: 1 }));

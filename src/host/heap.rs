@@ -1,23 +1,23 @@
-//! The program's allocator: the C library's, which keeps a few pieces of middle size for who wants one next.
+//! The global allocator: the C library's, plus a small cache of freed mid-sized blocks.
 //!
-//! musl maps each such piece anew and unmaps it when it is freed. Gossip takes some for every message: a third of what
-//! it cost. What is kept is at most [`PLACES`] pieces of each of three sizes. An allocator that keeps all was
-//! tried: a manager that had 900 tasks for a moment stayed 6 MiB larger.
+//! musl calls mmap and munmap for every such block. Gossip allocates several per message, which was
+//! a third of its cost. The cache holds at most [`PLACES`] blocks in each of three size classes. An
+//! allocator that retains everything left a manager 6 MiB larger after a brief peak of 900 tasks.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-/// Sizes that are kept; a piece has the first one that is enough.
+/// The size classes. An allocation is rounded up to the first that fits.
 const SIZES: [usize; 3] = [16 << 10, 32 << 10, 64 << 10];
 
-/// Smaller pieces share pages.
+/// Smaller blocks share pages and are not cached.
 const SMALLEST: usize = 8 << 10;
 
-/// Pieces of each size that are kept.
+/// Cache slots per size class.
 const PLACES: usize = 3;
 
-/// What the C library aligns every piece to.
+/// The alignment that the C library guarantees for every block.
 const ALIGN_MAX: usize = 8;
 
 /// The allocator.
@@ -27,13 +27,13 @@ pub struct Heap {
 }
 
 impl Heap {
-    /// Nothing is kept yet.
+    /// Creates an allocator with an empty cache.
     #[must_use]
     pub const fn new() -> Self {
         Self { kept: [const { [const { AtomicPtr::new(ptr::null_mut()) }; PLACES] }; SIZES.len()] }
     }
 
-    /// The places for such a piece, and the layout that it really has.
+    /// The cache slots for `layout` and its rounded-up layout, if it is cacheable.
     fn places(&self, layout: Layout) -> Option<(&[AtomicPtr<u8>; PLACES], Layout)> {
         if layout.size() <= SMALLEST || layout.align() > ALIGN_MAX {
             return None;
@@ -51,42 +51,44 @@ impl Default for Heap {
 }
 
 fn take(places: &[AtomicPtr<u8>; PLACES]) -> Option<*mut u8> {
-    // Whoever gets it out of its place has it alone.
+    // The swap gives the caller exclusive ownership.
     let taken = |place: &AtomicPtr<u8>| place.swap(ptr::null_mut(), Ordering::Acquire);
     places.iter().map(taken).find(|piece| !piece.is_null())
 }
 
-// SAFETY: a piece is System's, of the size that `places` names for its layout, which does not change between `alloc` and
-// `dealloc`. It is in one place or in its user's hands, never in both: it gets in and out by one atomic step.
+// SAFETY: every block comes from `System`, with the size that `places` derives from its layout,
+// which is the same in `alloc` and `dealloc`. A block is owned by either one slot or its user,
+// never both: each transfer is a single atomic operation.
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         match self.places(layout) {
-            // SAFETY: the caller's promise for `layout`; `whole` is not empty.
+            // SAFETY: the caller guarantees a valid `layout`; `whole` has a non-zero size.
             Some((places, whole)) => take(places).unwrap_or_else(|| unsafe { System.alloc(whole) }),
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller guarantees a valid `layout`.
             None => unsafe { System.alloc(layout) },
         }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         let Some((places, whole)) = self.places(layout) else {
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller guarantees a valid `layout`.
             return unsafe { System.alloc_zeroed(layout) };
         };
         match take(places) {
             Some(piece) => {
-                // SAFETY: the piece has at least the layout's size.
+                // SAFETY: the block is at least as large as the layout.
                 unsafe { piece.write_bytes(0, layout.size()) };
                 piece
             }
-            // SAFETY: `whole` is not empty.
+            // SAFETY: `whole` has a non-zero size.
             None => unsafe { System.alloc_zeroed(whole) },
         }
     }
 
     unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
         let Some((places, whole)) = self.places(layout) else {
-            // SAFETY: the caller's promise: it came from `alloc` with this layout, so from System.
+            // SAFETY: the caller guarantees that the block came from `alloc` with this layout, and
+            // so from `System`.
             return unsafe { System.dealloc(piece, layout) };
         };
         let put = |place: &AtomicPtr<u8>| {
@@ -100,19 +102,20 @@ unsafe impl GlobalAlloc for Heap {
     }
 
     unsafe fn realloc(&self, piece: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller's promise: the size is none that overflows with this alignment.
+        // SAFETY: the caller guarantees that `size` does not overflow with this alignment.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
         match (self.places(layout), self.places(new)) {
-            // SAFETY: the caller's promise, and both are System's as they are.
+            // SAFETY: the caller upholds the `realloc` contract, and both layouts go to `System`
+            // unchanged.
             (None, None) => unsafe { System.realloc(piece, layout, size) },
             (Some((_, old)), Some((_, whole))) if old == whole => piece,
             _ => {
-                // SAFETY: the caller's promise for the new size.
+                // SAFETY: the caller guarantees that the new size is valid.
                 let other = unsafe { self.alloc(new) };
                 if !other.is_null() {
-                    // SAFETY: both pieces are as long as what is copied, and different ones.
+                    // SAFETY: the blocks are distinct, and both cover the copied length.
                     unsafe { ptr::copy_nonoverlapping(piece, other, layout.size().min(size)) };
-                    // SAFETY: the caller's promise for the old piece.
+                    // SAFETY: the caller guarantees that the old block was allocated with `layout`.
                     unsafe { self.dealloc(piece, layout) };
                 }
                 other
@@ -126,10 +129,10 @@ mod tests {
     use super::*;
     use crate::base::rng::Rng;
 
-    /// A piece that was written whole.
+    /// Allocates a block and fills it with `mark`.
     fn written(heap: &Heap, size: usize, mark: u8) -> (*mut u8, Layout) {
         let layout = Layout::from_size_align(size, 1).unwrap();
-        // SAFETY: the layout is not empty, and the piece has its size.
+        // SAFETY: the layout has a non-zero size, and the block has that size.
         let piece = unsafe { heap.alloc(layout) };
         assert!(!piece.is_null());
         // SAFETY: as above.
@@ -138,26 +141,26 @@ mod tests {
     }
 
     fn free(heap: &Heap, piece: *mut u8, layout: Layout) {
-        // SAFETY: the tests free each piece once, with its layout.
+        // SAFETY: the tests free each block once, with its layout.
         unsafe { heap.dealloc(piece, layout) }
     }
 
     fn holds(piece: *const u8, size: usize, mark: u8) -> bool {
-        // SAFETY: the tests ask for pieces that they have written so far.
+        // SAFETY: the tests read only bytes that they have initialized.
         unsafe { std::slice::from_raw_parts(piece, size) }.iter().all(|byte| *byte == mark)
     }
 
     #[test]
-    fn a_piece_that_was_freed_is_the_next_one_and_can_be_had_clean() {
+    fn freed_block_is_reused_and_zeroed_on_request() {
         let heap = Heap::new();
         let (first, layout) = written(&heap, 16_384, 7);
         let shorter = Layout::from_size_align(9_000, 1).unwrap();
         free(&heap, first, layout);
-        // SAFETY: the layout is not empty.
+        // SAFETY: the layout has a non-zero size.
         let again = unsafe { heap.alloc_zeroed(shorter) };
         assert!(again == first && holds(again, 9_000, 0));
-        // Within its size it stays where it is.
-        // SAFETY: it came with this layout.
+        // Growing within the size class does not move the block.
+        // SAFETY: it was allocated with this layout.
         assert_eq!(unsafe { heap.realloc(again, shorter, 16_384) }, again);
         free(&heap, again, layout);
         let all: Vec<_> = (0..PLACES + 2).map(|_| written(&heap, 65_536, 1)).collect();
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn no_piece_has_two_users() {
+    fn concurrent_allocations_do_not_alias() {
         let heap = Heap::new();
         std::thread::scope(|scope| {
             for mark in 1..=4 {
@@ -179,7 +182,8 @@ mod tests {
                         let (piece, layout) = written(heap, before, mark);
                         std::thread::yield_now();
                         assert!(holds(piece, before, mark));
-                        // SAFETY: it is this thread's, and used no more under its old address.
+                        // SAFETY: this thread owns the block and does not use the old pointer
+                        // again.
                         let piece = unsafe { heap.realloc(piece, layout, after) };
                         assert!(holds(piece, before.min(after), mark));
                         free(heap, piece, Layout::from_size_align(after, 1).unwrap());

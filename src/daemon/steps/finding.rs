@@ -1,8 +1,8 @@
-//! What a daemon finds of tasks at its start, and what it makes of a record that cannot be read.
+//! Recovers tasks at daemon startup, including those with an unreadable record.
 //!
-//! Whoever manages the task has a copy of it: this node's own log, or else the leader. What has no
-//! record stays as it is, and runs on, until that word comes; only what the leader does not know
-//! either is removed.
+//! This node's Raft log, or else the leader, has a copy of each task. A task without a record keeps
+//! running untouched until that copy arrives. It is removed only if the leader does not know it
+//! either.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,19 +18,19 @@ use crate::logic::worker::io::{Found, FoundContainer};
 use crate::model::network::Network;
 use crate::model::task::Task;
 
-/// What was found.
+/// The result of task recovery.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Findings {
     pub(in crate::daemon) found: Vec<Found>,
-    /// Tasks that have a folder and no record that can be read, and are not in the log here.
+    /// Tasks that have a directory but no readable record, and are not in the local log.
     pub(in crate::daemon) unread: BTreeSet<TaskId>,
-    /// The highest fence of all.
+    /// The highest fence found.
     pub(in crate::daemon) fence: Fence,
 }
 
 impl Steps {
-    /// The tasks whose folders are there. Where a record is damaged or missing the log's copy of the
-    /// task, which `known` gives, takes its place.
+    /// Recovers every task that has a directory. If a record is damaged or missing, uses the
+    /// store's copy from `known`.
     pub(in crate::daemon) fn found(
         &self,
         known: impl Fn(TaskId) -> Option<Task>,
@@ -71,15 +71,15 @@ impl Steps {
         Ok(all)
     }
 
-    /// The same of tasks that were left as they were, now that the leader tells of all that this node
-    /// has. Those that it does not name are nobody's.
+    /// Recovers the `unread` tasks from the leader's full assignment set. Tasks that are not in it
+    /// are orphans.
     pub(in crate::daemon) fn found_late(
         &self,
         unread: &BTreeSet<TaskId>,
         assignments: &Assignments,
     ) -> Vec<Found> {
         let mut containers = self.containers().unwrap_or_else(|err| {
-            // Whoever is prepared again finds the container that runs.
+            // Preparing the task again will find its running container.
             log::error!("cannot tell how the containers are: {}", err.full_text());
             BTreeMap::new()
         });
@@ -99,7 +99,7 @@ impl Steps {
         found.collect()
     }
 
-    /// Removes a task that nobody knows, unless it has got a record meanwhile.
+    /// Removes an orphaned task, unless it has gained a record in the meantime.
     pub(in crate::daemon) fn discard(&self, task: TaskId) {
         if matches!(TaskRecord::read(&self.data, task), Ok(Some(_))) {
             return;
@@ -110,7 +110,7 @@ impl Steps {
         }
     }
 
-    /// How each task's container is.
+    /// The state of each task's container.
     fn containers(&self) -> Result<BTreeMap<TaskId, FoundContainer>, RuntimeError> {
         let found = self.runtime.found()?.into_iter().map(|found| {
             let container = match found.state {
@@ -118,7 +118,7 @@ impl Steps {
                 FoundState::Created => FoundContainer::Created,
                 FoundState::Running { pid, .. } => FoundContainer::Running { pid },
                 FoundState::Exited(record) => FoundContainer::Exited(exit(&record)),
-                // It runs as far as anybody can tell; its end is told.
+                // Assume it is running; its exit will be reported.
                 FoundState::Silent => FoundContainer::Running { pid: 0 },
             };
             (found.task, container)
@@ -126,8 +126,8 @@ impl Steps {
         Ok(found.collect())
     }
 
-    /// A task as its managers have it. Its record is written anew; where that fails the task goes on
-    /// all the same, and the next start tries again.
+    /// Recovers a task from the managers' copy and rewrites its record. If the write fails, the
+    /// task keeps running and the next startup retries.
     fn found_again(
         &self,
         task: Task,
@@ -163,7 +163,7 @@ impl Steps {
         }
     }
 
-    /// The health check of what was found, of which no earlier daemon's probe is left.
+    /// Returns a recovered task's health check, after killing any probe left by an earlier daemon.
     fn found_check(&self, task: &Task, image: &str, container: &FoundContainer) -> Option<Check> {
         if matches!(container, FoundContainer::Running { .. })
             && let Err(err) = self.runtime.end_looks(task.id)

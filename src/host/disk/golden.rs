@@ -1,7 +1,7 @@
-//! The frozen bytes of everything that this folder writes. They change only with a new version.
+//! Golden tests for the on-disk formats. The bytes may change only with a new format version.
 //!
-//! A difference here means that a disk which an older release wrote can no longer be read: make a
-//! new version, and keep the old file and its reader.
+//! A failure means that data from an older release is no longer readable. Add a new version, and
+//! keep the old golden file and its reader.
 
 use std::path::Path;
 
@@ -33,7 +33,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.chunks(32).map(line).collect::<Vec<_>>().join("\n") + "\n"
 }
 
-/// `write` must give the frozen bytes; they are handed back so that `read` can be tried on them.
+/// Asserts that `written` matches the golden file, and returns the golden bytes for a decoding
+/// test.
 fn check(file: &ExpectFile, written: &[u8]) -> Vec<u8> {
     file.assert_eq(&hex(written));
     let text: String = file.data().chars().filter(|c| !c.is_whitespace()).collect();
@@ -42,7 +43,7 @@ fn check(file: &ExpectFile, written: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn records_of_the_log() {
+fn log_record_format_is_stable() {
     let mut bytes = Vec::new();
     records().iter().for_each(|record| record.encode_into(&mut bytes).unwrap());
     let frozen = check(&expect_file!["../../../tests/data/wire/log-records-1.hex"], &bytes);
@@ -55,7 +56,7 @@ fn records_of_the_log() {
 }
 
 #[test]
-fn a_segment() {
+fn segment_format_is_stable() {
     let previous = Previous { length: 4096, last_index: 299, last_term: 3, tag: [0x33; 16] };
     let header = Header { feature_level: 1, salt: SALT, sequence: 2, first_index: 300, previous };
     let key = header.key(&KEY);
@@ -79,7 +80,7 @@ fn a_segment() {
 }
 
 #[test]
-fn a_snapshot() {
+fn snapshot_format_is_stable() {
     let bytes = snapshot::encode(&KEY, 1, SALT, (300, 3), b"the store");
     let frozen = check(&expect_file!["../../../tests/data/wire/snapshot-1.hex"], &bytes);
     let found = snapshot::decode(&frozen, &KEY).unwrap();
@@ -89,7 +90,7 @@ fn a_snapshot() {
 }
 
 #[test]
-fn a_state_file() {
+fn state_file_format_is_stable() {
     let path = Path::new("state");
     let bytes = ledger::encode(path, Kind::NODE, 1, &("name", 300u64)).unwrap();
     let frozen = check(&expect_file!["../../../tests/data/wire/state-file-1.hex"], &bytes);

@@ -1,5 +1,5 @@
-//! The file of the log's key: open, or sealed with the node's secret where managers lock themselves
-//! (`host::vault`). The log itself knows of neither.
+//! The Raft log's key file: plaintext, or encrypted with the node's secret under autolock
+//! (`host::vault`). The log itself is unaware of the difference.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,44 +12,42 @@ use crate::model::wire::{Frame, Kind};
 
 const FILE_NAME: &str = "log.key";
 
-/// Version of the open file: the key.
+/// Format version of a plaintext key.
 const OPEN: u16 = 1;
 
-/// Version of the sealed one: a [`Sealed`] key.
+/// Format version of a [`Sealed`] (encrypted) key.
 const SEALED: u16 = 2;
 
 const PURPOSE: &[u8] = b"skep log key 1";
 
-/// Why there is no key.
+/// Error from loading the log key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The key's file cannot be read or written.
     #[error("cannot get the key of the log")]
     Ledger(#[from] LedgerError),
-    /// The folder cannot be looked through.
+    /// The directory cannot be listed.
     #[error(transparent)]
     Io(#[from] IoFailed),
-    /// A log without its key.
+    /// A log exists but its key file does not.
     #[error("{} is missing, and the log beside it cannot be read without it (put it back from a copy; or, where other managers run, move the data root away and join again)", path.display())]
     Missing {
-        /// The key's file.
         path: PathBuf,
     },
-    /// Sealed, and nothing here opens it.
+    /// The key is encrypted and no available secret decrypts it.
     #[error("{} is sealed, and node/vault does not hold what opens it (put both back from one copy; or, where other managers run, move the data root away and join again)", path.display())]
     Sealed {
-        /// The key's file.
         path: PathBuf,
     },
 }
 
-/// The key of the log in `dir`, of a node that seals nothing; made durable before the first record can
-/// need it.
+/// Loads the plaintext log key in `dir`, or creates it durably before any record needs it.
 pub fn load_or_create_key(dir: &Path) -> Result<LogKey, KeyError> {
     open_key(dir, None, false)
 }
 
-/// The same, of a node whose files `secret` may have sealed; `seal`: a key that is made is sealed, too.
+/// Loads or creates the log key, decrypting it with `secret` if needed. With `seal`, a new key is
+/// stored encrypted.
 pub fn open_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<LogKey, KeyError> {
     let path = dir.join(FILE_NAME);
     if let Some((key, _was_sealed)) = read(&path, secret)? {
@@ -67,7 +65,8 @@ pub fn open_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<LogKe
     Ok(key)
 }
 
-/// Seals the key's file, or opens it for good; one that is so already, and none, are left as they are.
+/// Rewrites the key file encrypted or in plaintext. Does nothing if it is missing or already in
+/// that form.
 pub fn reseal_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<(), KeyError> {
     let path = dir.join(FILE_NAME);
     match read(&path, secret)? {
@@ -78,7 +77,7 @@ pub fn reseal_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<(),
     }
 }
 
-/// The key, and whether it was sealed.
+/// The key, and whether it was encrypted.
 fn read(path: &Path, secret: Option<&Secret>) -> Result<Option<(LogKey, bool)>, KeyError> {
     let Some((version, payload)) = ledger::load(path, Kind::LOG_KEY)? else { return Ok(None) };
     let frame = Frame { kind: Kind::LOG_KEY, version, payload: &payload };
@@ -109,9 +108,9 @@ fn write(path: &Path, key: &LogKey, secret: Option<&Secret>) -> Result<(), KeyEr
 mod tests {
     use super::*;
 
-    /// A difference means that a log that an older release wrote cannot be opened: make a new version.
+    /// A failure means that logs from an older release cannot be opened. Add a new version instead.
     #[test]
-    fn the_sealed_file_is_frozen() {
+    fn encrypted_key_format_is_stable() {
         let secret = Secret::new([7; 32]);
         let sealed = secret.seal_with([0x22; 32], PURPOSE, b"", &[0x11; 32]);
         let bytes = ledger::encode(Path::new("log.key"), Kind::LOG_KEY, SEALED, &sealed).unwrap();
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_key_comes_out_of_both_forms_and_only_with_the_secret() {
+    fn reseal_preserves_the_key_and_requires_the_secret() {
         let dir = std::env::temp_dir().join(format!("skep-log-key-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let (secret, other) = (Secret::draw(), Secret::draw());

@@ -1,8 +1,7 @@
-//! Where everything lies: one type for the data root, one for the exec root.
+//! Directory layout of the data root and the exec root.
 //!
-//! The data root survives a reboot, the exec root does not.
-//! Both are for their owner alone, but that others may go through the exec root to the API's socket,
-//! whose own mode says who may use it.
+//! The data root survives a reboot; the exec root does not. Both are owner-only, except that others
+//! may traverse the exec root to reach the API socket, whose own mode controls access.
 
 use std::fs;
 use std::io;
@@ -16,34 +15,31 @@ use nix::unistd::geteuid;
 use super::IoFailed;
 use crate::base::id::TaskId;
 
-/// What survives a reboot; `/var/lib/skep` unless told otherwise.
+/// Persistent state; `/var/lib/skep` by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataRoot(PathBuf);
 
-/// What a reboot takes away; `/run/skep` unless told otherwise.
+/// Runtime state, lost on reboot; `/run/skep` by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecRoot(PathBuf);
 
-/// Why a folder cannot be a root.
+/// Why a directory cannot be used as a root.
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
-    /// A call on it failed.
     #[error(transparent)]
     Io(#[from] IoFailed),
-    /// It cannot be used.
+    /// The path or its file system is unsuitable.
     #[error("{} cannot be the {what} root: {why} (choose another with --{what}-root)", path.display())]
     Unsuitable {
         /// `data` or `exec`.
         what: &'static str,
-        /// The folder.
         path: PathBuf,
-        /// Why not.
         why: &'static str,
     },
 }
 
 impl DataRoot {
-    /// Makes the folders that are missing and refuses a place that cannot keep what is put there.
+    /// Creates missing directories. Rejects an unsuitable location.
     pub fn prepare(path: &Path) -> Result<Self, LayoutError> {
         prepare("data", path)?;
         let root = Self(path.to_owned());
@@ -53,7 +49,6 @@ impl DataRoot {
         Ok(root)
     }
 
-    /// The folder itself.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
@@ -71,13 +66,12 @@ impl DataRoot {
         self.0.join("raft")
     }
 
-    /// One folder per task.
+    /// One directory per task.
     #[must_use]
     pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
     }
 
-    /// One task's folder.
     #[must_use]
     pub fn task(&self, id: TaskId) -> PathBuf {
         self.tasks().join(id.to_string())
@@ -97,7 +91,7 @@ impl DataRoot {
 }
 
 impl ExecRoot {
-    /// Makes the folders that are missing.
+    /// Creates missing directories.
     pub fn prepare(path: &Path) -> Result<Self, LayoutError> {
         prepare("exec", path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o711))
@@ -109,43 +103,42 @@ impl ExecRoot {
         Ok(root)
     }
 
-    /// The folder itself.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// The API's socket, unless `--host` tells another.
+    /// The API socket, unless overridden by `--host`.
     #[must_use]
     pub fn api_socket(&self) -> PathBuf {
         self.0.join("skep.sock")
     }
 
-    /// Where daemon and proxy talk.
+    /// The proxy's control socket.
     #[must_use]
     pub fn proxy_socket(&self) -> PathBuf {
         self.0.join("proxy.sock")
     }
 
-    /// One folder per running task.
+    /// One directory per running task.
     #[must_use]
     pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
     }
 
-    /// One running task's folder: bundle, root file system, sockets.
+    /// A running task's directory: bundle, root file system, sockets.
     #[must_use]
     pub fn task(&self, id: TaskId) -> PathBuf {
         self.tasks().join(id.to_string())
     }
 
-    /// Where daemon and one shim talk.
+    /// A shim's control socket.
     #[must_use]
     pub fn shim_socket(&self, id: TaskId) -> PathBuf {
         self.task(id).join("shim.sock")
     }
 
-    /// The network namespaces of the tasks, kept by mounts.
+    /// The tasks' network namespaces, pinned by mounts.
     #[must_use]
     pub fn netns(&self) -> PathBuf {
         self.0.join("netns")
@@ -182,7 +175,7 @@ fn prepare(what: &'static str, path: &Path) -> Result<(), LayoutError> {
     Ok(())
 }
 
-/// File systems that cannot keep a log or an unpacked image.
+/// Rejects file systems that cannot store a log or an unpacked image.
 fn unsuitable(kind: FsType) -> Option<&'static str> {
     const TABLE: &[(i64, &str)] = &[
         (0x4d44, "a FAT file system keeps neither owners nor modes"),
@@ -201,7 +194,7 @@ fn unsuitable(kind: FsType) -> Option<&'static str> {
     found.map(|(_, why)| *why)
 }
 
-/// A folder for its owner alone; one that is there stays as it is.
+/// Creates an owner-only directory; an existing one is left unchanged.
 fn make_dir(path: &Path) -> Result<(), IoFailed> {
     let mut builder = fs::DirBuilder::new();
     match builder.recursive(true).mode(0o700).create(path) {

@@ -1,10 +1,10 @@
-//! Small state files that are there whole or not at all.
+//! Small state files that are replaced atomically.
 //!
 //! ```text
 //! magic 8 | crc 4 | kind 2 | version 2 | length 4 | postcard
 //! ```
-//! The CRC covers everything behind it, and the file must end where the length says. A file has
-//! one writer at a time. Not for anything secret: nothing is sealed here.
+//! The CRC covers everything after it, and the file size must match the length field. Each file has
+//! one writer at a time. The content is not encrypted, so this is not for secrets.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -28,39 +28,32 @@ const HEAD_BYTES: usize = 12;
 /// Why a state file cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
-    /// A call on the file failed.
     #[error(transparent)]
     Io(#[from] IoFailed),
-    /// The value does not fit.
+    /// The value cannot be encoded.
     #[error("cannot put this into {}", path.display())]
     Encode {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: WireError,
     },
-    /// The file is not what was written.
+    /// The file is corrupt.
     #[error("{} is damaged ({what})", path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// In which way.
         what: &'static str,
     },
-    /// The file is whole, but does not hold what is asked for.
+    /// The file is intact, but has an unexpected kind, version or payload.
     #[error("{} cannot be used by this release", path.display())]
     Decode {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: WireError,
     },
 }
 
 impl LedgerError {
-    /// The reason is a full disk, which passes.
+    /// Whether the cause is a full disk, which is transient.
     #[must_use]
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Io(failed) if failed.is_full())
@@ -70,20 +63,19 @@ impl LedgerError {
 /// A value that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found<T> {
-    /// The value.
     pub value: T,
-    /// Set if the copy before it was read: what was wrong with the file.
+    /// Set if the backup copy was used: the error from the primary file.
     pub from_previous: Option<String>,
 }
 
-/// Whether a state file must outlive a power cut.
+/// Whether a write must survive a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Durable {
     Yes,
     No,
 }
 
-/// Writes a state file durably: two fsyncs (file and folder).
+/// Writes a state file durably, with two fsyncs (file and directory).
 pub fn write<T>(path: &Path, kind: Kind, version: u16, value: &T) -> Result<(), LedgerError>
 where
     T: Serialize + ?Sized,
@@ -92,8 +84,8 @@ where
     Ok(replace(path, &bytes, Durable::Yes)?)
 }
 
-/// Writes a state file whose loss is no harm: never half, but after a power cut perhaps the old one
-/// or none.
+/// Writes a state file without fsync, for data that may be lost. Readers never get a partial value,
+/// but a power failure may leave the old file or none.
 pub fn write_lazily<T>(path: &Path, kind: Kind, version: u16, value: &T) -> Result<(), LedgerError>
 where
     T: Serialize + ?Sized,
@@ -102,8 +94,7 @@ where
     Ok(replace(path, &bytes, Durable::No)?)
 }
 
-/// Like [`write`], and keeps the file that was there under `.prev`: a good copy that
-/// [`read_with_previous`] falls back on.
+/// Like [`write`], but keeps the old file as `.prev` for [`read_with_previous`] to fall back on.
 pub fn write_keeping_previous<T>(
     path: &Path,
     kind: Kind,
@@ -114,7 +105,7 @@ where
     T: Serialize + ?Sized,
 {
     let bytes = encode(path, kind, version, value)?;
-    // A damaged file must not take the place of its good copy.
+    // A corrupt file must not replace a good backup.
     if load(path, kind).is_ok_and(|found| found.is_some()) {
         let previous = previous_path(path);
         remove_if_there(&previous)?;
@@ -135,7 +126,7 @@ pub fn read<T: DeserializeOwned>(
     value.map(Some).map_err(|source| LedgerError::Decode { path: path.to_owned(), source })
 }
 
-/// Reads a state file, or the copy before it where that one cannot be read or used.
+/// Reads a state file, falling back to its backup if it is unreadable.
 pub fn read_with_previous<T: DeserializeOwned>(
     path: &Path,
     kind: Kind,
@@ -151,7 +142,7 @@ pub fn read_with_previous<T: DeserializeOwned>(
     }
 }
 
-/// Reads a state file whose version the caller tells apart: version and payload.
+/// Returns a state file's version and raw payload, for callers that handle several versions.
 pub fn load(path: &Path, kind: Kind) -> Result<Option<(u16, Vec<u8>)>, LedgerError> {
     match read_bytes(path)? {
         Some(bytes) => parse(path, kind, &bytes).map(Some),
@@ -181,15 +172,14 @@ pub(super) fn parse(path: &Path, kind: Kind, bytes: &[u8]) -> Result<(u16, Vec<u
     Ok((frame.version, frame.payload.to_vec()))
 }
 
-/// Removes a state file and its copy durably. One that is not there is fine.
+/// Durably removes a state file and its backup. A missing file is not an error.
 pub fn remove(path: &Path) -> Result<(), LedgerError> {
     remove_if_there(&previous_path(path))?;
     remove_if_there(path)?;
     Ok(sync_folder_of(path)?)
 }
 
-/// Puts `bytes` in place of a file, durably: for files whose form is not ours (runc's, the
-/// image's).
+/// Atomically and durably replaces a file in an external format, such as runc's or an image's.
 pub fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), LedgerError> {
     Ok(replace(path, bytes, Durable::Yes)?)
 }

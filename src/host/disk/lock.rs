@@ -1,4 +1,5 @@
-//! One daemon per data root and per exec root: an flock that ends with the process, however it ends.
+//! Ensures one daemon per data root and exec root, using an flock that is released however the
+//! process exits.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -10,32 +11,30 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::IoFailed;
 
-/// Why the data root is not ours.
+/// Error from locking a root directory.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// A call on the lock's file failed.
     #[error(transparent)]
     Io(#[from] IoFailed),
-    /// Somebody else has it.
+    /// Another daemon holds the lock.
     #[error("another skep daemon ({holder}) uses {} (stop it, or choose another --{what}-root)", root.display())]
     Held {
         /// `data` or `exec`.
         what: &'static str,
-        /// The root.
         root: PathBuf,
-        /// `pid N`, as far as its file tells.
+        /// `pid N`, if the lock file contains one.
         holder: String,
     },
 }
 
-/// The lock, held while this lives. Descriptors are close-on-exec, so no child keeps it.
+/// Holds the lock until dropped. The descriptor is close-on-exec, so children do not inherit it.
 #[derive(Debug)]
 pub struct RootLock {
     _file: Flock<File>,
 }
 
 impl RootLock {
-    /// Takes the lock of the `data` or `exec` root, or tells at once who has it.
+    /// Locks the `data` or `exec` root, or fails immediately with the current holder.
     pub fn take(what: &'static str, root: &Path) -> Result<Self, LockError> {
         let path = root.join("lock");
         let mut options = OpenOptions::new();
@@ -50,7 +49,7 @@ impl RootLock {
             Err((_, errno)) => return Err(IoFailed::new("lock", &path, errno.into()).into()),
         };
         let pid = format!("{}\n", std::process::id());
-        // Only told to others; a full disk must not keep a daemon from starting.
+        // The PID is informational; a full disk must not prevent startup.
         if let Err(error) = lock.set_len(0).and_then(|()| lock.write_all(pid.as_bytes())) {
             log::warn!("cannot write the process id to {}: {error}", path.display());
         }
@@ -58,13 +57,13 @@ impl RootLock {
     }
 }
 
-/// The daemon that has the lock of a root, if there is one.
+/// The PID of the daemon that holds a root's lock, if any.
 #[must_use]
 pub fn holder_of(root: &Path) -> Option<u32> {
     let file = File::open(root.join("lock")).ok()?;
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Err((file, Errno::EWOULDBLOCK)) => pid(file),
-        // Nobody has it; the lock ends here.
+        // Not held; our probe lock is released here.
         Ok(_) | Err(_) => None,
     }
 }

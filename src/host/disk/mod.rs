@@ -1,8 +1,8 @@
-//! Durable state: where files lie, who owns them, the log of the brain, small state files.
+//! Durable state: directory layout, root locks, the Raft log and small state files.
 //!
-//! Everything here blocks. The log belongs to one thread (`disk`); state files to whoever owns
-//! what they tell. [`Disk`] is the seam below the log: its twin in the tests forgets what was not
-//! synced and stops at any call, so that a crash between any two system calls can be tried.
+//! Everything here blocks. One thread (`disk`) owns the log; each state file belongs to the owner
+//! of its content. The log does I/O through [`Disk`], whose test double drops unsynced data and can
+//! stop at any call, to simulate a crash between any two system calls.
 
 #[cfg(test)]
 mod golden;
@@ -32,15 +32,13 @@ pub use self::recover::{Cut, Recovered};
 pub use self::seal::LogKey;
 pub use self::wal::Wal;
 
-/// A call on a file failed.
+/// A failed file operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {path}")]
 pub struct IoFailed {
-    /// What was being done.
+    /// The operation.
     pub doing: &'static str,
-    /// To which file or folder.
     pub path: PathBuf,
-    /// Why not.
     #[source]
     pub source: io::Error,
 }
@@ -50,7 +48,7 @@ impl IoFailed {
         Self { doing, path: path.to_owned(), source }
     }
 
-    /// The file system has no room left (or the quota is used up).
+    /// The file system is full or the quota is exceeded.
     #[must_use]
     pub fn is_full(&self) -> bool {
         is_full(&self.source)
@@ -61,39 +59,39 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// The few calls on files that the log needs.
+/// The file operations that the log needs.
 pub trait Disk: fmt::Debug {
     /// An open file.
     type File: fmt::Debug;
 
-    /// The names in a folder, in any order.
+    /// Lists a directory, in any order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes the file, or empties it; only its owner may read it.
+    /// Creates or truncates an owner-only file.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
-    /// Opens a file that is there.
+    /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
     /// The whole file, at most `limit` bytes.
     fn read(&self, file: &Self::File, limit: u64) -> io::Result<Vec<u8>>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, file: &Self::File, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Cuts or extends the file.
+    /// Truncates or extends the file.
     fn set_len(&self, file: &Self::File, len: u64) -> io::Result<()>;
     /// Makes the file's bytes and length durable.
     fn sync(&self, file: &Self::File) -> io::Result<()>;
-    /// Drops what the kernel keeps of the file, so that the next read tells what the disk holds.
+    /// Drops the file from the page cache, so that the next read comes from the disk.
     fn forget(&self, file: &Self::File) -> io::Result<()>;
-    /// Gives a file another name, in place of what has that name.
+    /// Renames a file, replacing the target.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file; one that is not there is fine.
+    /// Removes a file; a missing file is not an error.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes the names in a folder durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes the file one of `len` bytes whose space is taken, and returns how many it has: where
-    /// there is no room for more it stays as it is.
+    /// Resizes the file to `len` allocated bytes and returns its size. If the disk is full, the
+    /// size is unchanged.
     fn reserve(&self, path: &Path, len: u64) -> io::Result<u64>;
 }
 
-/// The machine's own file systems.
+/// The real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostDisk;
 
@@ -175,7 +173,7 @@ impl Disk for HostDisk {
         let range = |_range| io::Error::from(io::ErrorKind::InvalidInput);
         let (from, more) = (i64::try_from(old).map_err(range)?, i64::try_from(len - old));
         let taken = match fallocate(&file, FallocateFlags::empty(), from, more.map_err(range)?) {
-            // The file system cannot: zeros take the space as well.
+            // Without fallocate, writing zeros allocates the space.
             Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => {
                 let zeros = vec![0; usize::try_from(len - old).unwrap_or(usize::MAX)];
                 self.write_at(&file, old, &zeros)

@@ -1,10 +1,9 @@
-//! Opening the log: reads every segment and says what it proves.
+//! Write-ahead log recovery: reads and verifies every segment.
 //!
-//! A segment that has a successor must be whole up to the length that the successor tells. The
-//! newest one may end in a torn frame: it is cut, if no whole frame follows the torn one; nothing
-//! of it was ever acknowledged. Everything else that is not as it was written is an error that
-//! names file and offset. Nothing is written here, so that a second opening finds the same; but what
-//! is served is made durable first.
+//! A segment with a successor must be intact up to the length in the successor's header. The newest
+//! segment may end in a torn frame, which was never acknowledged and is dropped if no intact frame
+//! follows it. Any other corruption is an error that names the file and offset. Recovery does not
+//! modify the log, so it is repeatable, but it syncs the data before returning it.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,29 +16,28 @@ use super::wal::{Finished, SEGMENT_BYTES_MAX, Wal, WalError, WalFigures};
 use super::{Disk, HostDisk, IoFailed};
 use crate::model::wire::{Entry, HardState, LogRecord};
 
-/// What opening the log found.
+/// The result of log recovery.
 #[derive(Debug, Default)]
 pub struct Recovered {
     /// Term, vote and commit.
     pub hard_state: HardState,
-    /// The newest whole snapshot.
+    /// The newest intact snapshot.
     pub snapshot: Option<Snapshot>,
-    /// The entries behind it, without a gap.
+    /// The contiguous entries after the snapshot.
     pub entries: Vec<Entry>,
-    /// A torn tail that this opening left out.
+    /// A torn tail that this recovery dropped.
     pub cut: Option<Cut>,
-    /// Index behind which this or an earlier opening cut the log, until
-    /// [`LogRecord::CutHealed`] is appended; a log that is new counts as one that was cut at 0. The
-    /// vote of a manager in doubt counts only together with all others.
+    /// The index after which this or an earlier recovery truncated the log, until
+    /// [`LogRecord::CutHealed`] is appended. A new log counts as truncated at 0. The vote of a
+    /// manager with a possibly truncated log counts only if all others agree.
     pub doubt: Option<u64>,
-    /// What was wrong with newer snapshots, where an older one had to do.
+    /// Errors from corrupt snapshots that were skipped.
     pub damaged_snapshots: Vec<String>,
 }
 
-/// A torn tail: what a crash left of a write that was never acknowledged.
+/// A torn tail: the remains of an unacknowledged write after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// The file.
     pub path: PathBuf,
     /// Where the torn part begins.
     pub offset: u64,
@@ -68,7 +66,7 @@ impl Wal<HostDisk> {
 impl<D: Disk> Wal<D> {
     /// Opens the log in `dir` on `disk`.
     pub fn open_on(disk: D, dir: &Path, key: &LogKey) -> Result<(Self, Recovered), WalError> {
-        // A process that was killed may have left names that no power cut would leave.
+        // A killed process may have left directory entries that are not durable yet.
         disk.sync_dir(dir).map_err(|e| IoFailed::new("sync", dir, e))?;
         let names = disk.list(dir).map_err(|e| IoFailed::new("list", dir, e))?;
         let reader = Reader { disk: &disk, dir, key };
@@ -85,7 +83,7 @@ impl<D: Disk> Wal<D> {
             pending.push(LogRecord::Cut { index: cut.index });
             tail.cut = Some(cut.index);
         } else if log.sequence == 0 && snapshot.is_none() {
-            // A node that was a manager before has acknowledged what was in an earlier log.
+            // A former manager may have acknowledged entries in an earlier log.
             pending.push(LogRecord::Cut { index: 0 });
             tail.cut = Some(0);
         }
@@ -106,7 +104,7 @@ impl<D: Disk> Wal<D> {
             disk,
             dir: dir.to_owned(),
             key: key.clone(),
-            // What every release reads; the store knows better.
+            // The level that every release can read, until the store supplies the real one.
             feature_level: 1,
             tail,
             finished: log.finished,
@@ -127,7 +125,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// What the segments say.
+/// The state recovered from the segments.
 #[derive(Default)]
 struct Segments {
     replay: Replay,
@@ -167,7 +165,7 @@ impl<D: Disk> Reader<'_, D> {
         order.sort();
         let oldest = order.first().map_or(1, |((sequence, _), _)| *sequence);
         let mut log = Segments::default();
-        // The one before, whose end only its successor's header tells.
+        // The previous segment, whose valid length is recorded in its successor's header.
         let mut waiting: Option<(Raw, Header)> = None;
         for (number, ((sequence, first_index), name)) in order.iter().enumerate() {
             let expected = oldest + u64::try_from(number).unwrap_or(u64::MAX);
@@ -209,7 +207,8 @@ impl<D: Disk> Reader<'_, D> {
         const LIMIT: u64 = SEGMENT_BYTES_MAX * 4;
         let file = self.disk.open(path).map_err(|e| IoFailed::new("open", path, e))?;
         if unsettled {
-            // What is served must be durable, and what is read must be what the disk holds.
+            // Recovered data must be durable, and must come from the disk rather than the page
+            // cache.
             self.disk.sync(&file).map_err(|e| IoFailed::new("sync", path, e))?;
             self.disk.forget(&file).map_err(|e| IoFailed::new("read anew", path, e))?;
         }
@@ -224,13 +223,14 @@ impl<D: Disk> Reader<'_, D> {
         Ok(header)
     }
 
-    /// The oldest segment says where the log begins.
+    /// The oldest segment's header defines where the log starts.
     fn first_segment(&self, header: &Header, log: &mut Segments) {
         let previous = &header.previous;
         log.replay = Replay::from_floor((previous.last_index, previous.last_term));
     }
 
-    /// A segment with a successor: whole up to the length that the successor tells.
+    /// Replays a segment that has a successor. It must be intact up to the length the successor
+    /// records.
     fn finished_segment(
         &self,
         raw: &Raw,
@@ -272,7 +272,8 @@ impl<D: Disk> Reader<'_, D> {
         Ok(())
     }
 
-    /// Applies the frames of one segment. A frame that is not whole ends it: torn, if allowed.
+    /// Applies one segment's frames, stopping at the first torn one. The caller decides whether
+    /// that is allowed.
     fn replay(
         &self,
         raw: &Raw,
@@ -308,8 +309,8 @@ impl<D: Disk> Reader<'_, D> {
         Ok(End { previous, torn })
     }
 
-    /// The newest whole snapshot that the log goes on from, all whole ones, and what is wrong
-    /// with the others.
+    /// Returns the newest intact snapshot that connects to the log, the positions of all intact
+    /// snapshots, and the errors of the others.
     #[allow(clippy::type_complexity, reason = "three results of one walk over the files")]
     fn snapshots(
         &self,
@@ -329,7 +330,7 @@ impl<D: Disk> Reader<'_, D> {
                         chosen = Some(snapshot);
                     }
                 }
-                // An older one would be another state than the cluster's.
+                // Falling back to an older snapshot would diverge from the cluster's state.
                 Err(error @ WalError::Newer { .. }) => return Err(error),
                 Err(error) => {
                     let unreached = place.0 > log.tail.last.0 && chosen.is_none();
@@ -368,8 +369,7 @@ struct End {
     torn: Option<(usize, Damage)>,
 }
 
-/// A segment whose making was interrupted has no whole frame. Any other damage is not the work of
-/// a crash.
+/// A crash during segment creation leaves no intact frame. Any other damage is real corruption.
 fn is_torn_header(bytes: &[u8], damage: Damage) -> bool {
     matches!(damage, Damage::Short | Damage::Magic | Damage::Checksum)
         && segment::next_frame(bytes, 0).is_none()

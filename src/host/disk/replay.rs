@@ -1,52 +1,52 @@
-//! What the records of a log add up to. Pure; the same rules guard what is appended.
+//! Computes the log's state from its records, without I/O. The same rules validate appends.
 //!
-//! Invariants: `floor` ≤ `last`; the log holds every entry in `floor+1 ..= last` and nothing else;
-//! terms never fall along it; nothing at or below `floor` is ever rewritten, except that the oldest
-//! segment on disk may begin by rewriting what a removed one held (a snapshot covers it).
+//! Invariants: `floor` ≤ `last`; the log holds exactly the entries `floor+1 ..= last`; terms never
+//! decrease; nothing at or below `floor` is overwritten, except that the oldest segment on disk may
+//! overwrite entries of a removed segment (a snapshot covers them).
 
 use crate::model::wire::{Entry, HardState, LogRecord};
 
 /// An entry's index and term.
 pub(super) type Place = (u64, u64);
 
-/// The shape of the log without its data.
+/// The log's indexes and terms, without entry data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tail {
-    /// The place before the first entry.
+    /// The position before the first entry.
     pub(super) floor: Place,
-    /// The place of the last entry, or `floor`.
+    /// The position of the last entry, or `floor`.
     pub(super) last: Place,
-    /// The floor is where a removed segment ended: what it held there may have been replaced.
+    /// The floor is the end of a removed segment, whose last entries may since have been
+    /// overwritten.
     loose: bool,
     /// For each term in the log its first index, ascending.
     runs: Vec<Place>,
     pub(super) hard_state: HardState,
-    /// Index behind which an earlier opening cut the file, until that is healed.
+    /// The index after which recovery truncated the log, until `CutHealed`.
     pub(super) cut: Option<u64>,
 }
 
 /// What a record did to the entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Nothing.
     None,
-    /// Entries from this index on are gone, and this one is the last.
+    /// Entries from this index on were replaced by the new entry.
     Push(u64),
     /// All entries are gone.
     Clear,
 }
 
-/// The record cannot follow what is there.
+/// The record is inconsistent with the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct OutOfOrder;
 
 impl Tail {
-    /// A log that begins behind `floor`.
+    /// An empty log that starts after `floor`.
     pub(super) fn from_floor(floor: Place) -> Self {
         Self { floor, last: floor, ..Self::default() }
     }
 
-    /// The term of an entry in the log, or of the place before the first.
+    /// The term at `index`, from the floor to the last entry.
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.floor.0 {
             return Some(self.floor.1);
@@ -58,19 +58,19 @@ impl Tail {
         run.map(|(_, term)| *term)
     }
 
-    /// The log holds this entry, or begins right behind it.
+    /// Whether the log contains this entry or starts right after it.
     pub(super) fn holds(&self, place: Place) -> bool {
         self.term_at(place.0) == Some(place.1)
     }
 
-    /// Forgets all entries; the log goes on behind `place`.
+    /// Discards all entries; the log continues after `place`.
     pub(super) fn reset(&mut self, place: Place) {
         self.runs.clear();
         self.loose = false;
         (self.floor, self.last) = (place, place);
     }
 
-    /// Adds one record, or leaves everything as it was.
+    /// Applies one record. On error, the state is unchanged.
     pub(super) fn apply(&mut self, record: &LogRecord) -> Result<Effect, OutOfOrder> {
         match record {
             LogRecord::Entry(entry) => self.push(entry.index, entry.term),
@@ -119,7 +119,7 @@ impl Tail {
     }
 }
 
-/// The log as it is read back.
+/// The log state during recovery.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     pub(super) tail: Tail,
@@ -129,7 +129,7 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// A log whose first segment on disk begins behind `floor`.
+    /// A log whose first segment on disk starts after `floor`.
     pub(super) fn from_floor(floor: Place) -> Self {
         let tail = Tail { loose: true, ..Tail::from_floor(floor) };
         Self { tail, ..Self::default() }
@@ -152,13 +152,14 @@ impl Replay {
         Ok(())
     }
 
-    /// A snapshot at `place` and this log together give the state: no entry between is missing.
+    /// Whether there is no gap between a snapshot at `place` and this log.
     pub(super) fn is_reached_from(&self, place: Place) -> bool {
         place.0 > self.tail.floor.0 || place == self.tail.floor
     }
 
-    /// The log behind a snapshot at `place` ((0, 0) for none). True if the log did not hold that
-    /// place, so that its entries are void and it must be told to go on behind the snapshot.
+    /// Returns the log after a snapshot at `place` ((0, 0) for none). The flag is true if the log
+    /// did not contain that position: its entries are then discarded, and the caller must write a
+    /// snapshot mark.
     pub(super) fn finish(mut self, place: Place) -> (Tail, Vec<Entry>, bool) {
         let held = self.tail.holds(place);
         self.tail.loose = false;
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_falling_terms_and_rewriting_below_the_floor_are_refused() {
+    fn rejects_gaps_decreasing_terms_and_writes_below_floor() {
         let mut tail = Tail::from_floor((10, 2));
         for bad in [(10, 2), (12, 2), (11, 1)] {
             assert_eq!(tail.apply(&entry(bad.0, bad.1)), Err(OutOfOrder), "{bad:?}");
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_segment_may_rewrite_what_a_removed_one_held() {
+    fn oldest_segment_may_overwrite_compacted_entries() {
         let mut replay = Replay::from_floor((4, 2));
         replay.apply(entry(5, 2)).unwrap();
         replay.apply(entry(3, 5)).unwrap();
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_keeps_a_log_that_holds_it_and_clears_another() {
+    fn snapshot_mark_clears_only_a_conflicting_log() {
         let mut replay = Replay::default();
         for index in 1..=5 {
             replay.apply(entry(index, 1)).unwrap();
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_ahead_of_the_log_or_beside_it_voids_the_log() {
+    fn newer_or_conflicting_snapshot_discards_the_log() {
         for place in [(9, 3), (4, 2)] {
             let mut replay = Replay::default();
             for index in 1..=5 {
@@ -241,7 +242,7 @@ mod tests {
     proptest! {
         /// Against a plain vector of terms.
         #[test]
-        fn the_tail_tells_the_terms_of_a_plain_log(
+        fn tail_matches_a_reference_model(
             steps in proptest::collection::vec((1u64..12, 1u64..4), 0..60)
         ) {
             let mut replay = Replay::default();

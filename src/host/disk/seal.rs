@@ -1,7 +1,7 @@
-//! Keys of the log: one long-lived key of the node, one derived key per file.
+//! Log encryption keys: one long-lived node key, and one derived key per file.
 //!
-//! Invariant: a (key, nonce) pair seals at most once. Every file draws a fresh salt for its key,
-//! and its counter only grows, also over writes that failed.
+//! Invariant: a (key, nonce) pair encrypts at most once. Every file derives its key from a fresh
+//! salt, and its counter only increases, even across failed writes.
 
 use std::fmt;
 
@@ -11,10 +11,10 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 /// Bytes of a salt.
 pub(super) const SALT_BYTES: usize = 32;
-/// Bytes that a seal adds.
+/// Size of the authentication tag.
 pub(super) const TAG_BYTES: usize = 16;
 
-/// The end of a sealed text; what follows it in the file is bound to it.
+/// An authentication tag. The next frame in the file is chained to it.
 pub(super) type Tag = [u8; TAG_BYTES];
 
 /// The node's key for its log.
@@ -32,7 +32,7 @@ impl LogKey {
         &self.0
     }
 
-    /// Tells keys apart in tests.
+    /// Distinguishes keys in tests.
     #[cfg(test)]
     pub(crate) fn fingerprint(&self) -> String {
         let mut text = b"fingerprint".to_vec();
@@ -40,12 +40,12 @@ impl LogKey {
         format!("{text:?}")
     }
 
-    /// The key of one file.
+    /// Derives the key for one file.
     pub(super) fn for_file(&self, salt: &[u8; SALT_BYTES], purpose: &'static [u8]) -> FileKey {
         let mut bytes = [0; 32];
         let pseudo_random = Salt::new(HKDF_SHA256, salt).extract(&self.0);
         let info = [purpose];
-        // The two only fail on lengths, which are constants here.
+        // These calls fail only on invalid lengths, which are constants here.
         let key = pseudo_random
             .expand(&info, HKDF_SHA256)
             .and_then(|okm| okm.fill(&mut bytes))
@@ -65,7 +65,7 @@ impl fmt::Debug for LogKey {
 pub(super) struct FileKey(LessSafeKey);
 
 impl FileKey {
-    /// Seals `text` in place and appends the tag.
+    /// Encrypts `text` in place and appends the tag.
     pub(super) fn seal(&self, counter: u64, aad: &[u8], text: &mut Vec<u8>) -> Tag {
         // Only a text of more than 256 GiB is refused.
         let tag = self
@@ -78,7 +78,7 @@ impl FileKey {
         bytes
     }
 
-    /// The text of `sealed`, if key, counter and `aad` are those of the seal.
+    /// Decrypts `sealed` in place; `None` if authentication fails.
     pub(super) fn open<'a>(
         &self,
         counter: u64,
@@ -104,7 +104,7 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Fresh random bytes for a salt or a key. The kernel's generator does not fail once it is up.
+/// Random bytes for a salt or key. The kernel's generator cannot fail once initialized.
 pub(super) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).expect("the kernel's random numbers");
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_key_counter_and_context_open_a_seal() {
+    fn decryption_requires_same_key_counter_and_aad() {
         let node = LogKey::new([7; 32]);
         let key = node.for_file(&[1; 32], b"test");
         let mut sealed = b"text".to_vec();

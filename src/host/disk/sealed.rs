@@ -1,7 +1,7 @@
-//! Small secrets of the node in files, sealed.
+//! Authenticated encryption for small node secrets stored in files.
 //!
-//! A [`Secret`] is drawn at random and seals other keys; which file keeps it, and what opens that one, the
-//! vault says. **Invariant:** every seal draws a fresh salt, and with it a key that seals once.
+//! A [`Secret`] is a random key that encrypts other keys; the vault decides how it is stored and
+//! protected. **Invariant:** every encryption uses a fresh salt, and so a single-use key.
 
 use std::fmt;
 
@@ -9,38 +9,37 @@ use serde::{Deserialize, Serialize};
 
 use super::seal::{self, LogKey, SALT_BYTES};
 
-/// Opens what it has sealed.
+/// A key-encryption key.
 #[derive(Clone)]
 pub struct Secret(LogKey);
 
-/// What was sealed.
+/// An encrypted value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
     salt: [u8; SALT_BYTES],
-    /// With the tag.
+    /// Ciphertext and tag.
     bytes: Vec<u8>,
 }
 
 impl Secret {
-    /// From its bytes.
     #[must_use]
     pub const fn new(bytes: [u8; 32]) -> Self {
         Self(LogKey::new(bytes))
     }
 
-    /// A new one.
+    /// Generates a random secret.
     #[must_use]
     pub fn draw() -> Self {
         Self::new(seal::random())
     }
 
-    /// Its bytes. Whoever has them opens everything.
+    /// The raw key, which decrypts everything sealed with it.
     #[must_use]
     pub const fn bytes(&self) -> &[u8; 32] {
         self.0.bytes()
     }
 
-    /// Seals `text` for one `purpose`, together with what stands open beside it.
+    /// Encrypts `text` for one `purpose`, with `beside` as associated data.
     #[must_use]
     pub fn seal(&self, purpose: &'static [u8], beside: &[u8], text: &[u8]) -> Sealed {
         self.seal_with(seal::random(), purpose, beside, text)
@@ -58,7 +57,7 @@ impl Secret {
         Sealed { salt, bytes }
     }
 
-    /// What was sealed, if it was with this secret, for this purpose and beside this.
+    /// Decrypts `sealed`; `None` unless the secret, purpose and associated data match.
     #[must_use]
     pub fn open(&self, purpose: &'static [u8], beside: &[u8], sealed: &Sealed) -> Option<Vec<u8>> {
         let mut bytes = sealed.bytes.clone();
@@ -78,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_secret_purpose_and_neighbour_open_it() {
+    fn decryption_requires_same_secret_purpose_and_aad() {
         let secret = Secret::new([7; 32]);
         let sealed = secret.seal(b"test", b"beside", b"text");
         assert_eq!(secret.open(b"test", b"beside", &sealed), Some(b"text".to_vec()));

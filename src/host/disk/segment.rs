@@ -1,14 +1,14 @@
-//! One file of the log, as bytes: a header of 128 bytes, then frames. No I/O here.
+//! Encoding of a log segment: a 128-byte header followed by frames. No I/O.
 //!
 //! ```text
 //! header   magic 8 | format 4 | feature level 4 | salt 32 | sequence 8 | first index 8
 //!          | previous: length 8, last index 8, last term 8, last tag 16 | crc 4 | zero 4 | tag 16
 //! frame    marker 4 | length 4 | counter 8 | crc 4 | sealed records (length bytes, tag at the end)
 //! ```
-//! Numbers are little endian. A frame is what one append wrote, so it is there whole or not at
-//! all. Its CRC is outside the seal and covers the 16 bytes before it and the sealed bytes; the
-//! seal covers the same 16 bytes and the tag before it, so that no frame can be taken out of the
-//! middle, put elsewhere or exchanged. The header's tag is the first link of that chain.
+//! Numbers are little endian. A frame holds one append, which makes the append atomic. The CRC is
+//! unencrypted and covers the 16 bytes before it and the ciphertext. The AEAD tag covers the same
+//! 16 bytes and the previous tag, so no frame can be removed from the middle, moved or replaced.
+//! The header's tag starts that chain.
 
 use std::ops::Range;
 
@@ -18,7 +18,7 @@ use crate::model::wire::{self, LogRecord, RECORD_BYTES_MAX};
 
 /// Bytes of a segment's header.
 pub(super) const HEADER_BYTES: usize = 128;
-/// Bytes of a frame before the sealed ones.
+/// Size of a frame's plaintext header.
 pub(super) const FRAME_HEAD_BYTES: usize = 20;
 /// The most bytes of records that one frame holds; more goes into the next one.
 pub(super) const FRAME_BYTES_MAX: usize = 4 << 20;
@@ -31,45 +31,46 @@ const PURPOSE: &[u8] = b"skep wal segment 1";
 const HEADER_COUNTER: u64 = 0;
 const HEADER_SIGNED: usize = 104;
 
-/// Where the log stood when a segment began: the end of the one before it.
+/// The end state of the previous segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Previous {
-    /// Bytes of the segment before that count; what follows them was cut.
+    /// Valid length of the previous segment; anything after it was truncated.
     pub(super) length: u64,
     /// The last index in the log.
     pub(super) last_index: u64,
     /// Its term.
     pub(super) last_term: u64,
-    /// The end of the last frame, or of the header where there is none.
+    /// The tag of the last frame, or of the header if there is no frame.
     pub(super) tag: Tag,
 }
 
-/// What a segment says of itself.
+/// A segment header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Header {
-    /// What a release has to know to read on: [`Wal::set_feature_level`](super::Wal::set_feature_level).
+    /// The feature level required to read the segment; see
+    /// [`Wal::set_feature_level`](super::Wal::set_feature_level).
     pub(super) feature_level: u32,
     pub(super) salt: [u8; SALT_BYTES],
-    /// Its place among the segments; the first is 1.
+    /// The segment's sequence number, starting at 1.
     pub(super) sequence: u64,
     /// The index that the next new entry gets.
     pub(super) first_index: u64,
     pub(super) previous: Previous,
 }
 
-/// Why bytes are not what they should be.
+/// The kind of corruption or incompatibility found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The file ends before the thing does.
+    /// The data is truncated.
     #[error("it ends too early")]
     Short,
     /// It does not begin with its magic bytes or marker.
     #[error("its first bytes are not those of this kind of file")]
     Magic,
-    /// The checksum is another.
+    /// Checksum mismatch.
     #[error("its checksum is wrong")]
     Checksum,
-    /// The seal does not open.
+    /// Authentication failed.
     #[error("its seal does not open: another key, or it was changed")]
     Seal,
     /// Written by a newer release.
@@ -78,26 +79,26 @@ pub enum Damage {
     /// Written under a feature level that this release does not know.
     #[error("feature level {0} is not known here")]
     FeatureLevel(u32),
-    /// It does not follow from what is before it.
+    /// The data is inconsistent with what precedes it.
     #[error("it does not follow from what is before it")]
     Order,
-    /// One of the records inside.
+    /// A record cannot be decoded.
     #[error("a record in it: {0}")]
     Record(wire::WireError),
-    /// Not the file that its name tells.
+    /// The content does not match the file name.
     #[error("it is not the one that its name tells")]
     Name,
 }
 
 impl Damage {
-    /// Nothing is wrong with it but that this release is too old.
+    /// Whether the data is intact but needs a newer release.
     pub(super) const fn is_newer(self) -> bool {
         matches!(self, Self::Format(_) | Self::FeatureLevel(_))
     }
 }
 
 impl Header {
-    /// The header's bytes and the first link of the chain of tags.
+    /// Returns the encoded header and its tag, which starts the tag chain.
     pub(super) fn encode(&self, key: &FileKey) -> ([u8; HEADER_BYTES], Tag) {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.extend_from_slice(MAGIC);
@@ -125,7 +126,7 @@ impl Header {
         (bytes, tag)
     }
 
-    /// Reads the header of a segment; the key opens its frames.
+    /// Decodes a segment header, and returns the key for its frames.
     pub(super) fn decode(bytes: &[u8], node: &LogKey) -> Result<(Self, FileKey, Tag), Damage> {
         let head = bytes.first_chunk::<HEADER_BYTES>().ok_or(Damage::Short)?;
         if !head.starts_with(MAGIC) {
@@ -160,13 +161,13 @@ impl Header {
         Ok((header, key, tag))
     }
 
-    /// The key that seals this segment.
+    /// The key that encrypts this segment.
     pub(super) fn key(&self, node: &LogKey) -> FileKey {
         node.for_file(&self.salt, PURPOSE)
     }
 }
 
-/// Seals `records` (wire frames) into one frame at the end of `out`; the next link of the chain.
+/// Encrypts `records` (wire frames) into one frame appended to `out`, and returns its tag.
 pub(super) fn seal_frame(
     key: &FileKey,
     counter: u64,
@@ -189,7 +190,7 @@ pub(super) fn seal_frame(
     tag
 }
 
-/// Where the sealed bytes of the frame at `at` lie, if its CRC is right.
+/// The ciphertext range of the frame at `at`, if its CRC is valid.
 pub(super) fn frame_at(bytes: &[u8], at: usize) -> Result<Range<usize>, Damage> {
     let frame = bytes.get(at..).ok_or(Damage::Short)?;
     let (head, rest) = frame.split_at_checked(FRAME_HEAD_BYTES).ok_or(Damage::Short)?;
@@ -211,7 +212,7 @@ pub(super) fn frame_at(bytes: &[u8], at: usize) -> Result<Range<usize>, Damage> 
     Ok(start..start + length)
 }
 
-/// The offset of the first whole frame at or behind `from`. The marker keeps this linear.
+/// The offset of the first intact frame at or after `from`. The marker keeps the scan linear.
 pub(super) fn next_frame(bytes: &[u8], from: usize) -> Option<usize> {
     let mut at = from;
     loop {
@@ -245,12 +246,12 @@ impl<'a> Frames<'a> {
         self.at
     }
 
-    /// The end of the frame before, which the next one is bound to.
+    /// The previous frame's tag, which the next frame is chained to.
     pub(super) fn chain(&self) -> Tag {
         self.chain
     }
 
-    /// The CRC of the next frame says that it is whole.
+    /// Checks the next frame's CRC.
     pub(super) fn is_whole(&self) -> Result<(), Damage> {
         frame_at(self.bytes, self.at).map(|_range| ())
     }

@@ -1,10 +1,10 @@
-//! Snapshots of the store: one sealed file each, written whole or not at all.
+//! Store snapshots: one encrypted file each, written atomically.
 //!
 //! ```text
 //! magic 8 | format 4 | feature level 4 | salt 32 | index 8 | term 8 | length 8 | crc 4 | zero 4 | sealed
 //! ```
-//! The CRC is outside the seal and covers the 72 bytes before it and the sealed bytes; the seal
-//! covers those 72 bytes too. Invariant: a file under its final name was durable before it got it.
+//! The CRC is unencrypted and covers the 72 bytes before it and the ciphertext; the AEAD tag covers
+//! those 72 bytes too. Invariant: a file is synced before it is renamed to its final name.
 
 use std::path::Path;
 
@@ -25,14 +25,14 @@ const MAGIC: &[u8; 8] = b"skep-snp";
 const SIGNED: usize = 72;
 const PURPOSE: &[u8] = b"skep snapshot 1";
 
-/// The store as it was after an entry.
+/// The store's state at a log index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// The last entry that it covers.
     pub index: u64,
     /// The term of that entry.
     pub term: u64,
-    /// What the store made of itself.
+    /// The serialized store.
     pub data: Vec<u8>,
 }
 
@@ -70,7 +70,7 @@ pub(super) fn encode(
     head
 }
 
-/// Reads the file's bytes back; an error tells the offset too.
+/// Decodes a snapshot file. Errors include the offset.
 pub(super) fn decode(bytes: &[u8], key: &LogKey) -> Result<Snapshot, (Damage, usize)> {
     if bytes.len() < HEADER_BYTES {
         return Err((Damage::Short, bytes.len()));
@@ -122,7 +122,7 @@ pub(super) fn write<D: Disk>(
         .map_err(|e| IoFailed::new("write", &fresh, e))
         .and_then(|()| disk.sync(&file).map_err(|e| IoFailed::new("sync", &fresh, e)));
     if let Err(failed) = written {
-        // Room on a full disk; the next snapshot empties the file anyway.
+        // Frees space on a full disk; the next snapshot truncates the file anyway.
         if let Err(error) = disk.remove(&fresh) {
             log::warn!("cannot remove {}: {error}", fresh.display());
         }

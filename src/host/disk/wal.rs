@@ -1,12 +1,12 @@
-//! The log: what is appended, and what opening finds.
+//! The Raft write-ahead log: appends, snapshots and compaction.
 //!
-//! One thread owns it; every call blocks. An append is one frame, one write, one fdatasync, and
-//! is acknowledged by `Ok` alone. Opening writes nothing: the first append after it starts a new
-//! segment, whose header binds the end of the one before, and so also settles what was cut.
-//! Not here: what entries mean (`logic`), when to take a snapshot (`daemon`).
+//! One thread owns it; every call blocks. An append is one frame, one write and one fdatasync, and
+//! only `Ok` acknowledges it. Opening writes no records: the first append starts a new segment,
+//! whose header records the end of the previous one and so finalizes any truncation. Entries are
+//! interpreted in `logic`, and `daemon` decides when to take a snapshot.
 //!
-//! After a failed fsync nobody knows what the disk holds: the log then refuses everything until
-//! it is opened again, which reads what the disk really has.
+//! After a failed fsync the disk's content is unknown, so the log rejects all operations until it
+//! is reopened.
 
 use std::path::{Path, PathBuf};
 
@@ -18,31 +18,30 @@ use super::{Disk, HostDisk, IoFailed};
 use crate::host::failpoint::{self, Point};
 use crate::model::wire::{LogRecord, WireError};
 
-/// A segment is finished when it has grown to this.
+/// Size at which a new segment is started.
 pub const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// What is set aside for what makes room on a full disk. While less of it is there nothing else is
-/// written.
+/// Disk space reserved for writes that free space on a full disk. Ordinary appends are rejected
+/// while the reserve is incomplete.
 pub const RESERVE_BYTES: u64 = 1 << 20;
 
-/// Given up of the reserve at a time, besides what is written.
+/// Reserve released per attempt, in addition to the size of the write.
 const GIVEN_UP_BYTES: u64 = 64 << 10;
 
-/// Room in a frame for what a new segment says first.
+/// Frame space kept for the records that start a new segment.
 const PREFIX_BYTES_MAX: usize = 4 << 10;
 
-/// Records of this many bytes ([`LogRecord::size`]) are one frame: all of them durable or none.
+/// Appends up to this size ([`LogRecord::size`]) fit in one frame and are atomic.
 pub const APPEND_BYTES_MAX: usize = FRAME_BYTES_MAX - 2 * PREFIX_BYTES_MAX;
 
 pub(super) const RESERVE_NAME: &str = "reserve";
 
-/// Why the log cannot do what it was asked.
+/// Error from a log operation.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// A call on a file failed.
     #[error(transparent)]
     Io(#[from] IoFailed),
-    /// No room; nothing of this append counts, and later ones work when there is room again.
+    /// The disk is full. The append had no effect and can be retried once there is space.
     #[error("no space left for the log {} (free some space: skep image prune)", path.display())]
     Full {
         /// The file that could not grow.
@@ -51,41 +50,33 @@ pub enum WalError {
     /// An earlier fsync failed.
     #[error("the log {} is closed: the disk failed to keep what was written (look for I/O errors in dmesg, then restart skep)", dir.display())]
     Poisoned {
-        /// The folder of the log.
         dir: PathBuf,
     },
-    /// Bytes are not what they were.
+    /// A file is corrupt.
     #[error("{} is damaged at byte {offset} ({})", path.display(), REPAIR)]
     Damaged {
-        /// Which file.
         path: PathBuf,
-        /// Where in it.
         offset: u64,
-        /// In which way.
         #[source]
         damage: Damage,
     },
-    /// Nothing is wrong with the file.
+    /// The file is intact but needs a newer release.
     #[error("{} was written by a newer skep (install that one again, nothing is lost)", path.display())]
     Newer {
-        /// Which file.
         path: PathBuf,
-        /// What is not known here.
+        /// The unsupported format or feature level.
         #[source]
         what: Damage,
     },
-    /// A file is not there.
+    /// A segment is missing.
     #[error("{} is missing a part of the log: segment {sequence} ({})", dir.display(), REPAIR)]
     Missing {
-        /// The folder of the log.
         dir: PathBuf,
-        /// Which segment.
         sequence: u64,
     },
-    /// No whole snapshot from which the log goes on.
+    /// No intact snapshot connects to the start of the log.
     #[error("the log in {} begins behind index {floor}, and no whole snapshot reaches it ({})", dir.display(), REPAIR)]
     Unreached {
-        /// The folder of the log.
         dir: PathBuf,
         /// Where the log begins.
         floor: u64,
@@ -93,20 +84,17 @@ pub enum WalError {
         #[source]
         newest: Option<Box<Self>>,
     },
-    /// The log ends before what it says is committed.
+    /// The log ends before its commit index.
     #[error("the log in {} ends at index {last}, but {committed} were committed ({})", dir.display(), REPAIR)]
     Lost {
-        /// The folder of the log.
         dir: PathBuf,
-        /// The last index that is there.
         last: u64,
-        /// The last index that must be.
         committed: u64,
     },
     /// The caller's records do not follow what is in the log.
     #[error("record {place} of this append does not follow the log, which ends at index {last}")]
     OutOfOrder {
-        /// Its place in the append.
+        /// The record's position in the append.
         place: usize,
         /// The last index in the log.
         last: u64,
@@ -119,7 +107,6 @@ pub enum WalError {
         "a snapshot of {bytes} bytes at index {index} is not taken (limit {SNAPSHOT_BYTES_MAX} bytes, newest at {newest})"
     )]
     Snapshot {
-        /// Its size.
         bytes: usize,
         /// The last index it covers.
         index: u64,
@@ -132,7 +119,7 @@ const REPAIR: &str = "put the folder back from a copy; or, where other managers 
                       data root away and join again";
 
 impl WalError {
-    /// The reason is a full disk, which passes.
+    /// Whether the cause is a full disk, which is transient.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -143,7 +130,7 @@ impl WalError {
     }
 }
 
-/// What the log has done since it was opened.
+/// I/O counters since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalFigures {
     /// Bytes written, snapshots included.
@@ -160,30 +147,30 @@ pub struct Wal<D: Disk = HostDisk> {
     pub(super) disk: D,
     pub(super) dir: PathBuf,
     pub(super) key: LogKey,
-    /// What new files say that a release has to know.
+    /// The feature level written to new files.
     pub(super) feature_level: u32,
     /// What the log holds; also what the next append is checked against.
     pub(super) tail: Tail,
-    /// The segments that no append reaches any more, oldest first.
+    /// Closed segments, oldest first.
     pub(super) finished: Vec<Finished>,
     pub(super) active: Option<Active<D::File>>,
     /// The newest segment's sequence, 0 when there is none.
     pub(super) sequence: u64,
-    /// How the newest segment ends; the next one's header tells it.
+    /// The end of the newest segment, to be recorded in the next segment's header.
     pub(super) end: Previous,
-    /// What the next segment says before anything else.
+    /// Records to write at the start of the next segment.
     pub(super) pending: Vec<LogRecord>,
-    /// The whole snapshots, newest first.
+    /// The intact snapshots, newest first.
     pub(super) snapshots: Vec<Place>,
-    /// Files that hold nothing and must be gone before the next segment is made.
+    /// Files without valid frames, to remove before creating the next segment.
     pub(super) void: Vec<PathBuf>,
     pub(super) poisoned: bool,
-    /// Bytes that are set aside.
+    /// Bytes currently reserved.
     pub(super) reserve: u64,
     pub(super) figures: WalFigures,
 }
 
-/// A segment that only waits to be compacted.
+/// A closed segment awaiting compaction.
 #[derive(Debug)]
 pub(super) struct Finished {
     pub(super) path: PathBuf,
@@ -199,7 +186,7 @@ pub(super) struct Active<F> {
     path: PathBuf,
     key: FileKey,
     chain: Tag,
-    /// The newest counter that sealed anything, written or not.
+    /// The last nonce counter used, whether or not the write succeeded.
     counter: u64,
     len: u64,
     index_max: u64,
@@ -246,9 +233,9 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Like [`Wal::append`], but on a full disk as much of the reserve as it takes is given up for
-    /// it: for what makes room again, such as the removal of an object, and for what somebody needs
-    /// to lead. It is set aside again when there is room.
+    /// Like [`Wal::append`], but uses the reserve on a full disk. For writes that free space, such
+    /// as object removals, and writes needed to elect a leader. The reserve is restored once there
+    /// is space.
     pub fn append_urgent(&mut self, records: &[LogRecord]) -> Result<(), WalError> {
         let bytes = records.iter().map(LogRecord::size).sum::<usize>();
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(GIVEN_UP_BYTES);
@@ -266,20 +253,19 @@ impl<D: Disk> Wal<D> {
         self.tail.last.0
     }
 
-    /// From the next file on the log says that it is of this level, and is refused by releases that do
-    /// not know it. It is the cluster's level and not this release's: until that is raised the release
-    /// before can go on with all that this one wrote. What follows the raise in the same file tells
-    /// its shape itself.
+    /// Sets the feature level of new files; releases that do not support it refuse them. This is
+    /// the cluster's level, not this release's, so a downgrade works until the level is raised.
+    /// Records that follow the raise in the current file carry their own version.
     pub const fn set_feature_level(&mut self, level: u32) {
         self.feature_level = level;
     }
 
-    /// Sets the reserve aside again after it was used, as far as there is room for it.
+    /// Restores the reserve, as far as space allows.
     pub(super) fn restore_reserve(&mut self) -> Result<(), IoFailed> {
         if self.reserve < RESERVE_BYTES { self.hold(RESERVE_BYTES) } else { Ok(()) }
     }
 
-    /// Sets so many bytes aside.
+    /// Resizes the reserve file.
     fn hold(&mut self, bytes: u64) -> Result<(), IoFailed> {
         let path = self.dir.join(RESERVE_NAME);
         self.reserve = match self.disk.reserve(&path, bytes) {
@@ -290,14 +276,15 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Bytes that are set aside: urgent appends will find that much room.
+    /// Bytes reserved for urgent appends.
     #[must_use]
     pub const fn reserve(&self) -> u64 {
         self.reserve
     }
 
-    /// Makes a snapshot of the store durable; one that is refused may still be found later. Where the log does not hold the entry that it ends
-    /// at (the leader sent it), the log goes on behind it and its own entries are void.
+    /// Persists a store snapshot; one that returns an error may still be found by recovery. If the
+    /// log lacks the snapshot's last entry (the leader sent the snapshot), its entries are
+    /// discarded and it continues after the snapshot.
     pub fn save_snapshot(&mut self, index: u64, term: u64, data: &[u8]) -> Result<(), WalError> {
         self.check_open()?;
         let newest = self.snapshots.first().map_or(0, |(index, _)| *index);
@@ -330,8 +317,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Removes the segments that hold nothing behind `through`. Those that the snapshot before the
-    /// newest needs are kept, so that a damaged snapshot is not the end. Returns how many went.
+    /// Removes segments with no entries after `through`, and returns their number. Keeps those that
+    /// the second-newest snapshot needs, so that a corrupt newest snapshot is recoverable.
     pub fn compact(&mut self, through: u64) -> Result<usize, WalError> {
         self.check_open()?;
         if self.snapshots.len() < SNAPSHOTS_KEPT {
@@ -339,7 +326,7 @@ impl<D: Disk> Wal<D> {
         }
         let needed = self.snapshots.last().map_or(0, |(index, _)| *index);
         let through = through.min(needed);
-        // The newest segment on disk tells the hard state and stays.
+        // The newest segment on disk holds the hard state and must stay.
         let spare = usize::from(self.active.is_none());
         let removable = self.finished.len().saturating_sub(spare);
         let old = self.finished[..removable].iter().take_while(|s| s.index_max <= through).count();
@@ -365,7 +352,7 @@ impl<D: Disk> Wal<D> {
         self.finished.len() + usize::from(self.active.is_some())
     }
 
-    /// What the log has done since it was opened.
+    /// I/O counters since the log was opened.
     #[must_use]
     pub fn figures(&self) -> WalFigures {
         self.figures
@@ -403,7 +390,7 @@ impl<D: Disk> Wal<D> {
     fn extend_segment(&mut self, records: Vec<u8>) -> Result<(), WalError> {
         let Some(active) = &mut self.active else { return Ok(()) };
         let mut bytes = Vec::with_capacity(records.len() + segment::FRAME_HEAD_BYTES + 16);
-        // Counted before the write: a counter that may have reached the disk is never used again.
+        // Increment before writing: a nonce that may have reached the disk is never reused.
         active.counter += 1;
         let chain =
             segment::seal_frame(&active.key, active.counter, &active.chain, records, &mut bytes);
@@ -470,7 +457,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Makes a file durable, name and bytes.
+    /// Creates a file and syncs it and its directory.
     fn write_new_file(&mut self, path: &Path, bytes: &[u8]) -> Result<D::File, WalError> {
         failpoint::hit(Point::WalBeforeCreate);
         let created = self.disk.create(path).map_err(|e| IoFailed::new("create", path, e));

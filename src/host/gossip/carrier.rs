@@ -1,7 +1,8 @@
-//! The socket under chitchat: seals what goes out, opens and checks what comes in.
+//! The UDP transport under chitchat: encrypts outgoing messages, and decrypts and validates
+//! incoming ones.
 //!
-//! Invariant: neither side ever returns an error. One from `recv_from` would end the loop of gossip
-//! for good; what cannot be taken or sent is counted and left.
+//! Invariant: sending and receiving never return an error, because an error from `recv_from` would
+//! terminate the gossip loop. Failed datagrams are counted and dropped.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,21 +22,21 @@ use super::link::{DATAGRAM_BYTES_MAX, Link};
 use super::shared::Shared;
 use super::wire;
 
-/// After an error from the socket, so that one that stays does not keep the processor busy.
+/// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
-/// Datagrams in a row that are of no use, after which the rest of gossip has its turn.
+/// Consecutive useless datagrams after which the receiver yields to other gossip tasks.
 const TURN: usize = 32;
-/// Addresses of which is known what they know.
+/// Maximum number of peers whose last digest is cached.
 const KNOWN_MAX: usize = 512;
 
-/// One start of gossip, from below.
+/// The transport for one generation of gossip.
 pub(super) struct Carrier {
     socket: Arc<Async<UdpSocket>>,
     link: Mutex<Link>,
     own: ChitchatId,
-    /// What chitchat knows, as soon as it runs.
+    /// chitchat's state, set once it is running.
     state: OnceLock<Arc<tokio::sync::Mutex<Chitchat>>>,
-    /// The last digest of who is at an address.
+    /// The last digest received from each address.
     known: Mutex<BTreeMap<SocketAddr, Named>>,
     shared: Arc<Shared>,
 }
@@ -57,18 +58,18 @@ impl Carrier {
         }
     }
 
-    /// Messages are checked against this from now on; before, none is taken.
+    /// Sets the state that messages are validated against. Until then, all messages are dropped.
     pub(super) fn watch(&self, state: Arc<tokio::sync::Mutex<Chitchat>>) {
         // Set once for each carrier.
         drop(self.state.set(state));
     }
 
-    /// The link, which is whole between two calls also when one panicked.
+    /// Locks the link. Poisoning is ignored, because the link is consistent between calls.
     pub(super) fn link(&self) -> MutexGuard<'_, Link> {
         self.link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends datagrams that the kernel takes at once.
+    /// Sends datagrams without blocking.
     fn put(&self, datagrams: Vec<(SocketAddr, Vec<u8>)>) {
         let both = self.socket.get_ref().local_addr().is_ok_and(|own| own.is_ipv6());
         for (to, datagram) in datagrams {
@@ -82,13 +83,14 @@ impl Carrier {
                     counters.add(Counter::Sent);
                     counters.add_many(Counter::SentBytes, bytes);
                 }
-                // Gossip says it again; waiting for room here would hold up what comes in.
+                // Gossip retransmits anyway, and waiting for buffer space would delay receiving.
                 Err(_) => counters.add(Counter::NotSent),
             }
         }
     }
 
-    /// Opens a datagram and answers it. What is left is a message from a member.
+    /// Decrypts a datagram and sends any handshake replies. Returns a complete, authenticated
+    /// message.
     fn open(&self, from: SocketAddr, datagram: &mut [u8]) -> Option<Vec<u8>> {
         let counters = &self.shared.counters;
         counters.add(Counter::Received);
@@ -102,17 +104,17 @@ impl Carrier {
     fn learn(&self, from: SocketAddr, named: Named) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_MAX && !known.contains_key(&from) {
-            // It is learned again with the next digests.
+            // The next digests refill the cache.
             known.clear();
         }
         known.insert(from, named);
     }
 
-    /// What chitchat may see of a message.
+    /// Decodes and filters a message, and re-encodes it for chitchat.
     async fn check(&self, from: SocketAddr, message: &[u8]) -> Option<Vec<u8>> {
         let counters = &self.shared.counters;
         let Checked { message, beating, disowned, left_out } = {
-            // Nobody holds this over a wait, so there is none here.
+            // The lock is never held across an await, so this does not wait.
             let state = self.state.get()?.lock().await;
             let states = state.node_states();
             let read = compact::read(message, &self.shared.config.cluster, states.keys());
@@ -156,17 +158,17 @@ impl Datagram for Carrier {
 
     fn recv_from<'a>(&'a self, buffer: &'a mut [u8]) -> Boxed<'a, io::Result<(usize, SocketAddr)>> {
         Box::pin(async {
-            // One byte more, so that a longer datagram shows.
+            // One extra byte, to detect oversized datagrams.
             let mut datagram = [0; DATAGRAM_BYTES_MAX + 1];
             let mut count: usize = 0;
             loop {
                 count += 1;
-                // Anybody may send more than can be opened in time.
+                // Anyone can flood the socket faster than we can decrypt.
                 if count.is_multiple_of(TURN) {
                     smol::future::yield_now().await;
                 }
                 let Ok((len, from)) = self.socket.recv_from(&mut datagram).await else {
-                    // The kernel's late answer to what was sent (no such host), or no memory.
+                    // A delayed error for an earlier send (host unreachable), or out of memory.
                     tokio::time::sleep(AFTER_ERROR).await;
                     continue;
                 };

@@ -1,7 +1,7 @@
-//! What of a message reaches chitchat.
+//! Validates incoming gossip messages before chitchat sees them.
 //!
-//! The sender knows the cluster's key, so it is a member; it may still be hostile or broken. What
-//! chitchat would not survive, or would keep without bound, stops here:
+//! The sender has the cluster key, so it is a member, but it may still be hostile or buggy. This
+//! filter drops anything that would crash chitchat or grow its state without bound:
 //!
 //! | chitchat 0.13 | here |
 //! |---|---|
@@ -13,8 +13,8 @@
 //! | a value above 64 KiB blocks all that follow | values end at [`VALUE_BYTES_MAX`] |
 //! | ids, keys and values are kept without limit | counted per node, per start and in all |
 //!
-//! What it cannot stop: a member that lies about others in good form. It can make a node seem alive
-//! or dead, or hide its values; so gossip is a hint, and decides nothing alone.
+//! It cannot stop a member that sends well-formed lies about others, making a node look alive or
+//! dead or hiding its values. Gossip is therefore only a hint and never decides anything alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,21 +24,21 @@ use chitchat::{ChitchatId, NodeState};
 use super::wire::{self, KNOWN_BYTES, Known, Message, News, Section, Value};
 use super::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX, Nodes, STATE_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// Bytes of a node's id.
+/// Maximum length of a node id.
 pub(super) const NODE_BYTES_MAX: usize = 32;
-/// Starts of nodes that are known, of all nodes. Further ones are left out until others are gone.
+/// Maximum known generations across all nodes. Further ones are dropped until others expire.
 pub(super) const IDS_MAX: usize = 512;
-/// The same of one node: a daemon that starts over and over must not fill the table.
+/// Maximum generations per node, so that a restarting daemon cannot fill the table.
 pub(super) const STARTS_MAX: usize = 32;
-/// Keys of one start, deleted ones too, until they are forgotten.
+/// Maximum keys per generation, including tombstones.
 const KEYS_OF_START_MAX: usize = 128;
-/// Bytes of keys and values of one start. Above what an honest one sets, as what it deleted counts
-/// as well.
+/// Maximum bytes of keys and values per generation. Higher than an honest node's limit, because
+/// tombstones count too.
 const BYTES_OF_START_MAX: usize = 2 * STATE_BYTES_MAX;
-/// Bytes of keys and values of all.
+/// Maximum bytes of keys and values across all nodes.
 const BYTES_MAX: usize = 4 << 20;
 
-/// The block size of chitchat's deltas: a digest leaves at least that much of a message.
+/// The block size of chitchat's deltas. A digest must leave at least this much of a message free.
 const DELTA_BLOCK_BYTES: usize = 16_384;
 const DIGEST_BYTES_MAX: usize = IDS_MAX * (wire::id_bytes_max(NODE_BYTES_MAX) + KNOWN_BYTES) + 64;
 const _: () = assert!(DIGEST_BYTES_MAX + DELTA_BLOCK_BYTES < MESSAGE_BYTES_MAX);
@@ -48,28 +48,28 @@ const _: () = assert!(DIGEST_BYTES_MAX + DELTA_BLOCK_BYTES < MESSAGE_BYTES_MAX);
 pub(super) struct Check<'a> {
     /// This member.
     pub(super) own: &'a ChitchatId,
-    /// Who may be spoken of.
+    /// The admitted nodes.
     pub(super) nodes: &'a Nodes,
-    /// What is known.
+    /// chitchat's current state.
     pub(super) states: &'a BTreeMap<ChitchatId, NodeState>,
 }
 
-/// What is left of a message.
+/// A filtered message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Checked {
-    /// The message as chitchat is to see it.
+    /// The message to pass to chitchat.
     pub(super) message: Message,
-    /// Whose heart has gone on beating, as far as this message says.
+    /// Generations whose heartbeat this message advances.
     pub(super) beating: Vec<ChitchatId>,
-    /// Others know more of this very start than it has said: a lie, or its number was used before.
-    /// What it says is no news to them then.
+    /// Peers report a higher version or heartbeat for our generation than we have: a lie, or a
+    /// reused generation number. They will ignore our updates.
     pub(super) disowned: bool,
-    /// How many things were left out.
+    /// The number of dropped items.
     pub(super) left_out: usize,
 }
 
 impl Check<'_> {
-    /// Leaves out what goes beyond a limit.
+    /// Drops the parts of a message that exceed a limit.
     pub(super) fn message(&self, message: Message) -> Checked {
         let mut digest = Digest {
             check: self,
@@ -92,7 +92,7 @@ impl Check<'_> {
         Checked { message, beating, disowned, left_out: out }
     }
 
-    /// Whether a start of a node may be spoken of at all.
+    /// Whether this id is valid and belongs to an admitted node.
     fn is_admitted(&self, id: &ChitchatId) -> bool {
         is_node(&id.node_id)
             && is_reachable(id.gossip_advertise_addr)
@@ -107,14 +107,14 @@ impl Check<'_> {
         let mut left = BYTES_MAX.saturating_sub(self.states.values().map(bytes).sum());
         let mut kept = Vec::new();
         for mut section in delta {
-            // Nobody but this member itself has something new to say of it.
+            // Only this node may update its own state.
             if section.id.node_id == self.own.node_id || !self.is_admitted(&section.id) {
                 *out += 1;
                 continue;
             }
             if let News::Values(values) = &mut section.what {
                 let fit = self.fit(&section.id, values, &mut left);
-                // A section is cut at the first value that does not fit: what is before it holds.
+                // Truncate at the first value that does not fit; the prefix stays valid.
                 *out += values.len() - fit;
                 if fit == 0 && !values.is_empty() {
                     continue;
@@ -152,10 +152,10 @@ impl Check<'_> {
     }
 }
 
-/// A digest while it is checked.
+/// State for filtering one digest.
 struct Digest<'a> {
     check: &'a Check<'a>,
-    /// Starts that become known with this message.
+    /// Generations that this message introduces.
     new: BTreeSet<ChitchatId>,
     beating: Vec<ChitchatId>,
     disowned: bool,
@@ -182,7 +182,7 @@ impl Digest<'_> {
                 self.disowned |= entry.max_version > state.max_version()
                     || entry.heartbeat > u64::from(state.heartbeat());
             }
-            // An earlier start of this member is over, whoever says otherwise.
+            // Our other generations are over, whatever peers claim.
             return entry.id == *own;
         }
         if !self.check.is_admitted(&entry.id) {
@@ -190,7 +190,7 @@ impl Digest<'_> {
         }
         if let Some(state) = self.check.states.get(&entry.id) {
             let before = u64::from(state.heartbeat());
-            // chitchat takes the first one for no beat.
+            // chitchat does not count the first heartbeat.
             if before > 0 && entry.heartbeat > before {
                 self.beating.push(entry.id.clone());
             }
@@ -206,13 +206,13 @@ impl Digest<'_> {
     }
 }
 
-/// Whether this can be the id of a node.
+/// Whether this is a valid node id.
 pub(super) fn is_node(name: &str) -> bool {
     let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric());
     plain && (1..=NODE_BYTES_MAX).contains(&name.len())
 }
 
-/// Whether this can be the address of a host.
+/// Whether this is a valid unicast address.
 pub(super) fn is_reachable(address: SocketAddr) -> bool {
     let host = match address.ip() {
         IpAddr::V4(ip) => !ip.is_unspecified() && !ip.is_multicast() && !ip.is_broadcast(),
@@ -221,7 +221,7 @@ pub(super) fn is_reachable(address: SocketAddr) -> bool {
     host && address.port() != 0
 }
 
-/// Whether this can be the key of a value.
+/// Whether this is a valid key.
 pub(super) fn is_key(key: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte);
     (1..=KEY_BYTES_MAX).contains(&key.len()) && key.bytes().all(plain)

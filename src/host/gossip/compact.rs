@@ -1,8 +1,8 @@
-//! Messages as they are on the wire, short.
+//! The compact wire encoding of gossip messages.
 //!
-//! A digest names every node in every message; with ids of 25 letters that is most of what gossip
-//! sends. So a start of a node that the receiver has named itself in its last digest is named by four
-//! bytes, and numbers are as long as they need be.
+//! Every digest lists every node, and with 25-character ids that is most of the traffic. So a node
+//! generation that the receiver listed in its own last digest is sent as a four-byte tag, and
+//! integers have variable length.
 //!
 //! ```text
 //! message  kind 1 (0 Syn, 1 SynAck, 2 Ack) | digest (not of Ack) | delta (not of Syn)
@@ -10,11 +10,11 @@
 //! delta    (0 name last-gc from | 1 key-length key value-length value version status | 2 version) …
 //! name     0 tag 4 | length 1–32, node, generation, 4 or 6, address, port 2
 //! ```
-//! Counts, versions and lengths are LEB128, as in postcard. The cluster is not named: the seal is
-//! bound to it. A message that chitchat would not send, or not survive, is refused (see
-//! [`Deltas`]).
+//! Counts, versions and lengths are LEB128, as in postcard. The cluster id is omitted, because the
+//! encryption key is bound to it. Messages that chitchat would never send, or would crash on, are
+//! rejected (see [`Deltas`]).
 //!
-//! Invariant: no input panics, and none makes more memory than a few times its own length.
+//! Invariant: no input causes a panic or allocates more than a few times its own length.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +24,8 @@ use super::MESSAGE_BYTES_MAX;
 use super::check::NODE_BYTES_MAX;
 use super::wire::{self, Deltas, Known, Message, Reader, Section, Value};
 
-/// The short name of a start. Two may share one; both are meant then, which does no harm: one's own
-/// message about itself is the one that counts.
+/// The short id of a node generation. On a collision the entry applies to both, which is harmless:
+/// a node's own report about itself takes precedence.
 pub(super) type Tag = u32;
 
 pub(super) fn tag(id: &ChitchatId) -> Tag {
@@ -34,10 +34,10 @@ pub(super) fn tag(id: &ChitchatId) -> Tag {
     crc32fast::hash(&bytes)
 }
 
-/// What a digest says of each start.
+/// A digest, indexed by tag.
 pub(super) type Named = BTreeMap<Tag, Said>;
 
-/// How far a start is known.
+/// A digest entry for one generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Said {
     heartbeat: u64,
@@ -45,18 +45,18 @@ pub(super) struct Said {
     max_version: u64,
 }
 
-/// Members that each of them greets in every round of chitchat's.
+/// The number of peers that chitchat sends a Syn to in each round.
 const GREETED_MAX: usize = 3;
 
-/// A message that was read.
+/// A decoded message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Read {
     pub(super) message: Message,
-    /// What its digest says, all that its sender knows; `None` if it has no digest.
+    /// The sender's complete digest; `None` if the message has none.
     pub(super) named: Option<Named>,
 }
 
-/// Takes a message apart; `known` are the starts that may be named short. `None` if it is none.
+/// Decodes a message, resolving tags against `known`. `None` if it is invalid.
 pub(super) fn read<'a>(
     message: &[u8],
     cluster: &str,
@@ -102,7 +102,7 @@ fn operation(rest: &mut Reader<'_>, names: &mut Names, deltas: &mut Deltas) -> O
         0 => {
             let (_, ids) = names.read(rest)?;
             let (last_gc, from) = (rest.number()?, rest.number()?);
-            // Of nobody, if it is not known: what follows is read, and left out.
+            // For an unknown tag, the following operations are parsed and dropped.
             deltas.section(ids.into_iter().next(), last_gc, from)
         }
         1 => {
@@ -115,12 +115,12 @@ fn operation(rest: &mut Reader<'_>, names: &mut Names, deltas: &mut Deltas) -> O
     }
 }
 
-/// Whether a message tells one whose last digest is `said` nothing but that hearts beat as they did. In a cluster
-/// so small the next greeting tells that as well, and comes within the same half second. Whoever has not heard a
-/// heart for longer, as greetings were lost or do not reach it, is told.
+/// Whether a SynAck carries nothing but routine heartbeats for a peer whose last digest is `said`.
+/// In a cluster this small, the next Syn delivers those within half a second. A peer whose
+/// heartbeats lag further, because Syns were lost or do not reach it, still gets the reply.
 pub(super) fn is_no_news(message: &Message, said: &Named) -> bool {
     let Message::SynAck { digest, delta } = message else { return false };
-    // A heart beats with each greeting that its node takes, and once with those that it sends in a round.
+    // A node's heartbeat increments once per Syn received and once per round.
     let beats_max = digest.len() as u64 + 1;
     let is_said = |entry: &Known| {
         said.get(&tag(&entry.id)).is_some_and(|it| {
@@ -134,9 +134,9 @@ pub(super) fn is_no_news(message: &Message, said: &Named) -> bool {
         && digest.iter().all(is_said)
 }
 
-/// Puts a message together for one that knows the starts with these tags. What does not fit is left
-/// out at the end of a delta, where it is of no harm: it is said again. `None` if there is nothing
-/// to say, or no more than chitchat's own limit can carry.
+/// Encodes a message for a peer that knows the tags in `known`. An oversized delta is truncated;
+/// the rest is sent in a later round. `None` if there is nothing to send or the message exceeds
+/// chitchat's size limit.
 pub(super) fn write(message: &Message, known: &Named) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(512);
     match message {
@@ -149,7 +149,7 @@ pub(super) fn write(message: &Message, known: &Named) -> Option<Vec<u8>> {
             write_digest(&mut out, digest, known);
             write_delta(&mut out, delta, known);
         }
-        // An Ack without news tells nothing: a third of what chitchat sends at rest.
+        // Skip empty Acks, which are a third of chitchat's idle traffic.
         Message::Ack { delta } if delta.is_empty() => return None,
         Message::Ack { delta } => {
             out.push(2);
@@ -211,7 +211,7 @@ fn name(out: &mut Vec<u8>, id: &ChitchatId, known: &Named) {
 }
 
 fn full(out: &mut Vec<u8>, id: &ChitchatId) {
-    // One that is longer is nobody's: no member has such an id.
+    // No member has a longer id, so truncation is safe.
     let node = id.node_id.as_bytes();
     let node = &node[..node.len().min(NODE_BYTES_MAX)];
     out.push(u8::try_from(node.len()).unwrap_or(u8::MAX));
@@ -229,7 +229,7 @@ fn number(out: &mut Vec<u8>, mut value: u64) {
     out.push(value.to_le_bytes()[0]);
 }
 
-/// The starts that may be named short.
+/// Maps tags to node generations.
 struct Names(BTreeMap<Tag, Vec<ChitchatId>>);
 
 impl Names {
@@ -242,7 +242,7 @@ impl Names {
         tag
     }
 
-    /// Reads a name: who is meant, nobody if a short one is not known.
+    /// Reads a name and returns the matching ids; none for an unknown tag.
     fn read(&mut self, rest: &mut Reader<'_>) -> Option<(Tag, Vec<ChitchatId>)> {
         let len = usize::from(rest.u8()?);
         if len == 0 {
@@ -260,7 +260,7 @@ impl Names {
 }
 
 impl<'a> Reader<'a> {
-    /// LEB128, in its shortest form or not.
+    /// Reads LEB128; accepts non-minimal encodings.
     fn number(&mut self) -> Option<u64> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {

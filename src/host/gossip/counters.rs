@@ -1,49 +1,47 @@
-//! What was sent and received, and what was not taken, by reason.
+//! Gossip traffic counters, including drops by reason.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What is counted.
+/// A gossip counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counter {
     /// Datagrams sent.
     Sent,
-    /// Bytes of these, without the heads of UDP and IP.
+    /// Bytes sent, excluding UDP and IP headers.
     SentBytes,
-    /// Datagrams that the kernel did not take: its queue was full, or there is no way there.
+    /// Datagrams that the kernel rejected: queue full or no route.
     NotSent,
     /// Datagrams received.
     Received,
-    /// Bytes of these.
+    /// Bytes received.
     ReceivedBytes,
-    /// Not taken: too short, too long, of another version, or not a part of anything.
+    /// Dropped: too short, too long, wrong version or an invalid fragment.
     Malformed,
-    /// Not taken: for another member, or for this one before it started anew.
+    /// Dropped: addressed to another member, or to this one before a restart.
     NotForUs,
-    /// Not taken: sealed with a key that is not in use.
+    /// Dropped: encrypted with a key that is not in use.
     UnknownKey,
-    /// Not taken: the seal does not hold.
+    /// Dropped: authentication failed.
     Forged,
-    /// Not taken: seen before, or older than what is remembered.
+    /// Dropped: a duplicate, or older than the replay window.
     Replayed,
-    /// Messages of members that say what no honest member says.
+    /// Authenticated messages that violate the protocol.
     Refused,
-    /// Things in a message that were left out, as they go beyond a limit or concern a node that
-    /// is not admitted.
+    /// Message items dropped for exceeding a limit or referring to a node that is not admitted.
     LeftOut,
-    /// The loop of gossip ended and was started again.
+    /// The gossip loop exited and was restarted.
     Restarted,
-    /// A start was given up for the next one, as others knew more of it than it had said.
+    /// A new generation was started because peers had newer state for the current one.
     Renewed,
 }
 
 const COUNT: usize = 14;
 
-/// All counters, from the start on.
+/// All counters since startup.
 #[derive(Debug, Default)]
 pub struct Counters([AtomicU64; COUNT]);
 
 impl Counters {
-    /// How often this happened.
     #[must_use]
     pub fn get(&self, counter: Counter) -> u64 {
         self.0[counter as usize].load(Ordering::Relaxed)

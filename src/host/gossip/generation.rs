@@ -1,7 +1,7 @@
-//! The generation of this member: a number that grows with each start, kept in a file.
+//! This member's generation: a persisted number that increases with each start.
 //!
-//! Gossip takes the state of a higher generation for newer, and believes what it was told of the
-//! same one for good; so a number must not be used twice. A clock would do, but a board has none.
+//! Gossip treats a higher generation as newer and never discards what it learned about the same
+//! one, so a number must not be reused. A timestamp would work, but boards have no real-time clock.
 
 use std::fs;
 use std::path::Path;
@@ -12,12 +12,12 @@ use crate::model::wire::Kind;
 
 const FILE: &str = "generation";
 const VERSION: u16 = 1;
-/// Where a lost counter goes on: far above what starts alone can reach.
+/// The base for a lost counter, far above what counting restarts can reach.
 const LOST_ABOVE: u64 = 1 << 32;
 
-/// Counts one start more: two fsyncs. When the file cannot be read, the number is drawn above all
-/// that were counted; when it cannot be written, the number is used all the same, as a full disk
-/// must not take a node out of the cluster: at worst its next start shows a little late.
+/// Increments and persists the generation (two fsyncs). If the file is unreadable, picks a random
+/// number above all counted ones. If it is unwritable, uses the number anyway, because a full disk
+/// must not remove a node from the cluster; at worst, peers notice its next restart late.
 pub(super) fn next(folder: &Path, before: u64) -> u64 {
     let path = folder.join(FILE);
     let found = match ledger::read::<u64>(&path, Kind::GENERATION, VERSION) {
@@ -35,7 +35,7 @@ pub(super) fn next(folder: &Path, before: u64) -> u64 {
 }
 
 fn write(folder: &Path, path: &Path, generation: u64) -> Result<(), LedgerError> {
-    // If this fails, so does what follows, with the better message.
+    // If this fails, the write fails too, with a better message.
     drop(fs::create_dir_all(folder));
     ledger::write(path, Kind::GENERATION, VERSION, &generation)
 }
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn each_start_counts_one_more() {
+    fn increments_on_each_start() {
         let folder = folder("count");
         let inner = folder.0.join("made");
         assert_eq!(
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_passed_and_one_that_cannot_be_written_is_no_hindrance() {
+    fn tolerates_corrupt_and_unwritable_files() {
         let folder = folder("damage");
         assert_eq!(next(&folder.0, 0), 1);
         fs::write(folder.0.join(FILE), b"not a state file").unwrap();

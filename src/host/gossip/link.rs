@@ -1,18 +1,18 @@
-//! The link between members, without a socket: messages in, sealed datagrams out, and back.
+//! The gossip session layer: converts between messages and encrypted datagrams, without I/O.
 //!
-//! Each start of a member has a salt of its own, and every datagram is bound to its sender's salt
-//! and to its receiver's. So what was recorded opens nowhere else and never again after either side
-//! has started anew; within one run a counter is taken once. Salts are learned by a greeting:
+//! Each member picks a random salt at every start, and every datagram is bound to the salts of its
+//! sender and receiver. A recorded datagram therefore cannot be replayed to another member or after
+//! a restart, and within one run each counter is accepted once. Salts are exchanged in a handshake:
 //!
 //! ```text
 //! A → B  Hello    I am A's salt; yours I do not know           (bound to nobody, does nothing)
 //! B → A  Welcome  bound to A's salt, so it is not an old one: its head has B's salt
 //! A → B  Data …   bound to B's salt, which tells B A's as well
 //! ```
-//! A datagram for a salt that this member had before it started anew is answered with Hello.
+//! A datagram addressed to this member's salt from before a restart gets a Hello in response.
 //!
-//! Not here: what a message says (`wire`, `check`). A member that knows the key can send what it
-//! likes in the name of others: this keeps out who does not know it.
+//! Message content is handled in `wire` and `check`. This layer only excludes outsiders: a member
+//! with the key can impersonate others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,25 +24,26 @@ use super::seal::{COUNTER_MAX, Head, Keys, Kind, Salt, SenderKey};
 use super::window::Window;
 use crate::base::time::{Span, Time};
 
-/// The longest datagram: it fits a frame of Ethernet with room for tunnels.
+/// Maximum datagram size; fits an Ethernet frame with headroom for tunnels.
 pub const DATAGRAM_BYTES_MAX: usize = 1_400;
 
-/// Addresses that are written to. One more takes the place of the one that was used least recently.
+/// Maximum peer addresses tracked, with LRU eviction.
 const PLACES_MAX: usize = 1_024;
-/// Senders whose counters are known; the same.
+/// Maximum senders with a replay window, with LRU eviction.
 const SENDERS_MAX: usize = 1_024;
-/// A message that waits for a greeting is kept if it is not longer; gossip says it again.
+/// Maximum size of a message queued during a handshake. Larger ones are dropped; gossip
+/// retransmits.
 const WAITING_BYTES_MAX: usize = 4_096;
-/// An address is greeted once in this time.
+/// Minimum interval between Hellos to one address.
 const HELLO_EVERY: Span = Span::from_millis(200);
-/// Greetings to all: so many at once, and then one in each span. Beyond it none is answered.
+/// Global handshake rate limit: burst size and refill interval. Handshakes beyond it are ignored.
 const GREETINGS_MAX: u64 = 128;
 const GREETING_EVERY: Span = Span::from_millis(10);
 
-/// A datagram that is to be sent.
+/// An outgoing datagram and its destination.
 pub type Datagram = (SocketAddr, Vec<u8>);
 
-/// One start of one member.
+/// The session state of one member for one run.
 pub struct Link {
     cluster: String,
     keys: Keys,
@@ -56,7 +57,7 @@ pub struct Link {
     greetings: Greetings,
 }
 
-/// Who is at an address.
+/// Handshake state for one peer address.
 struct Place {
     salt: Option<Salt>,
     greeted: Option<Time>,
@@ -64,15 +65,15 @@ struct Place {
     used: Time,
 }
 
-/// A sender that has proved to know the key, in this run.
+/// A sender that has authenticated during this run.
 struct Sender {
-    /// By the number of the cluster's key.
+    /// Derived keys, by cluster key number.
     keys: BTreeMap<u32, SenderKey>,
     window: Window,
     used: Time,
 }
 
-/// A bucket of greetings.
+/// The token bucket that limits handshakes.
 struct Greetings {
     left: u64,
     filled: Time,
@@ -92,7 +93,7 @@ impl Greetings {
 }
 
 impl Link {
-    /// A link that knows nobody. The salt must be drawn afresh.
+    /// Creates a link with no peers. The salt must be freshly generated.
     #[must_use]
     pub fn new(cluster: &str, keys: Keys, salt: Salt) -> Self {
         Self {
@@ -108,17 +109,17 @@ impl Link {
         }
     }
 
-    /// Puts other keys in use. What is sealed with a key that is not among them opens no more.
+    /// Replaces the keys. Datagrams encrypted with any other key are rejected afterwards.
     pub fn rotate(&mut self, keys: Keys) {
         self.own = SenderKey::derive(&keys.seal, &self.salt, &self.cluster);
         self.keys = keys;
         for sender in self.senders.values_mut() {
-            // Also where a number stayed: its secret may be another.
+            // Clear even unchanged key numbers, whose secret may differ.
             sender.keys.clear();
         }
     }
 
-    /// What is to be sent so that `message` arrives there.
+    /// Returns the datagrams to send for `message`, or a Hello if the peer's salt is unknown.
     pub fn send(&mut self, now: Time, to: SocketAddr, message: &[u8]) -> Vec<Datagram> {
         let salt = self.place(now, to).salt;
         if let Some(receiver) = salt {
@@ -130,7 +131,8 @@ impl Link {
         self.greet(now, to).into_iter().collect()
     }
 
-    /// Takes a datagram in: the message that is whole with it, and what is to be sent in answer.
+    /// Processes a datagram. Returns the message it completes, if any, and the datagrams to send in
+    /// response.
     pub fn receive(
         &mut self,
         now: Time,
@@ -147,7 +149,7 @@ impl Link {
         };
         let ours = head.kind == Kind::Hello || self.salt.is_named_by(&head);
         if !ours {
-            // For this member before it started anew, or for another one.
+            // Addressed to another member, or to this one before a restart.
             counters.add(Counter::NotForUs);
             return (None, self.greet(now, from).into_iter().collect());
         }
@@ -181,7 +183,7 @@ impl Link {
         (message, answers)
     }
 
-    /// The text of a datagram that its sender sealed for this member and that was not seen before.
+    /// Authenticates and decrypts a datagram, rejecting replays.
     fn open(&mut self, now: Time, head: &Head, datagram: &mut [u8]) -> Result<Vec<u8>, Counter> {
         let known = self.senders.get(&head.salt);
         if known.is_some_and(|sender| !sender.window.is_fresh(head.counter)) {
@@ -210,7 +212,8 @@ impl Link {
         }
         let Some(number) = number else { return Err(Counter::UnknownKey) };
         let Some(text) = text else { return Err(Counter::Forged) };
-        // A greeting is bound to nobody and may be an old one: it proves nothing about its sender.
+        // A Hello is not bound to a receiver and may be a replay, so it proves nothing about its
+        // sender.
         if greeting && known.is_none() {
             return Ok(text);
         }
@@ -222,7 +225,7 @@ impl Link {
         Ok(text)
     }
 
-    /// Notes who is at an address, and sends what waited for that.
+    /// Records the peer's salt, and sends the message queued for it.
     fn met(&mut self, now: Time, at: SocketAddr, salt: Salt) -> Vec<Datagram> {
         let place = self.place(now, at);
         place.salt = Some(salt);
@@ -230,7 +233,7 @@ impl Link {
         waiting.map_or_else(Vec::new, |message| self.carry(at, &salt, &message))
     }
 
-    /// Answers a greeting, and asks in turn if this is not who was there.
+    /// Responds to a Hello, and sends our own Hello if the peer's salt has changed.
     fn welcome(&mut self, now: Time, to: SocketAddr, receiver: Salt) -> Vec<Datagram> {
         if !self.greetings.take(now) {
             return Vec::new();
@@ -238,7 +241,7 @@ impl Link {
         let mut answers = Vec::new();
         answers.extend(self.seal(Kind::Welcome, &receiver, &[]).map(|datagram| (to, datagram)));
         let place = self.places.get(&to);
-        // Not for one that is not written to: it makes itself known when it has something to say.
+        // Not for a peer that we never send to: its first message gives us its salt.
         if place.is_some_and(|place| place.salt != Some(receiver)) {
             answers.extend(self.greet(now, to));
         }
@@ -273,7 +276,7 @@ impl Link {
         datagrams.into_iter().map(|datagram| (to, datagram)).collect()
     }
 
-    /// `None` when all counters are used up, after 2^48 datagrams.
+    /// `None` once the counter is exhausted, after 2^48 datagrams.
     fn seal(&mut self, kind: Kind, receiver: &Salt, text: &[&[u8]]) -> Option<Vec<u8>> {
         let counter = self.next;
         if counter > COUNTER_MAX {

@@ -1,4 +1,4 @@
-//! Who is there: the real chitchat, on a thread of its own, with every datagram sealed.
+//! Gossip membership: runs chitchat on a dedicated thread, with every datagram encrypted.
 //!
 //! ```text
 //! chitchat (crate)      who is there, values: anti-entropy, phi-accrual failure detector
@@ -8,12 +8,12 @@
 //! seal                  ChaCha20-Poly1305 under the cluster's key
 //! UDP
 //! ```
-//! Gossip is a hint: it decides nothing alone (DESIGN, section 6). Who does not know the key can do
-//! no more than who can cut the cable; who knows it can lie in good form, but ends no process and
-//! fills no memory (`check`).
+//! Gossip is a hint and never decides anything alone. An attacker without the key can do no more
+//! than drop traffic. One with the key can send well-formed lies, but cannot crash a process or
+//! exhaust memory (`check`).
 //!
-//! Not here: whether a node is Down, what an address or a route is. A node counts once, by its
-//! newest start that is alive.
+//! This module does not decide whether a node is Down, and does not interpret addresses or routes.
+//! Each node is reported once, by its newest live generation.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,57 +48,54 @@ pub use seal::{KEY_BYTES, Key, Keys, Salt};
 pub use shared::Nodes;
 use shared::Shared;
 
-/// Bytes of a message of chitchat's (its own limit).
+/// Maximum message size (chitchat's own limit).
 pub const MESSAGE_BYTES_MAX: usize = 65_507;
-/// Bytes of a key.
+/// Maximum key length.
 pub const KEY_BYTES_MAX: usize = 64;
-/// Bytes of a value.
+/// Maximum value length.
 pub const VALUE_BYTES_MAX: usize = 16 << 10;
-/// Keys that a node sets.
+/// Maximum keys per node.
 pub const KEYS_MAX: usize = 32;
-/// Bytes of keys and values that a node sets.
+/// Maximum total bytes of keys and values per node.
 pub const STATE_BYTES_MAX: usize = 32 << 10;
 
-/// How a node takes part.
+/// Gossip configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The node's id: letters and digits, at most 32.
     pub node: String,
-    /// The cluster's id: who has another is not spoken with.
+    /// The cluster id; members of other clusters are ignored.
     pub cluster: String,
-    /// Where datagrams are received.
     pub listen: SocketAddr,
-    /// Where others send theirs; not `0.0.0.0`.
+    /// The address that peers send to; not `0.0.0.0`.
     pub advertise: SocketAddr,
-    /// Who is asked first. Others may be given later, by [`Gossip::call`].
+    /// Initial peers. [`Gossip::call`] replaces them.
     pub seeds: Vec<SocketAddr>,
-    /// The folder of the file that counts the starts; made if it is not there.
+    /// The directory of the generation file; created if missing.
     pub folder: PathBuf,
-    /// What [`Member::heard`] is measured with.
+    /// The clock for [`Member::heard`].
     pub clock: Clock,
 }
 
 /// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The address cannot be had.
+    /// The address cannot be bound.
     #[error("cannot listen on {address}/udp for gossip")]
     Listen {
-        /// The address.
         address: SocketAddr,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// The others could not reach this node, or would not believe in it.
+    /// Peers could not reach this node, or would reject its id.
     #[error("gossip cannot start: {0}")]
     Config(&'static str),
-    /// No thread or no random bytes.
+    /// Spawning the thread or reading entropy failed.
     #[error("gossip cannot start")]
     System(#[source] io::Error),
 }
 
-/// Why a value is not set. What was there stays.
+/// Why a value was rejected. The existing values are unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetError {
     /// Keys are letters, digits and `._-/:`.
@@ -112,26 +109,25 @@ pub enum SetError {
     Full,
 }
 
-/// A node that gossip has heard of; never the one that asks.
+/// A peer known to gossip; never the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
     pub node: String,
-    /// Where it says it receives datagrams. A hint: no proof of anything.
+    /// Its advertised gossip address; unverified.
     pub address: SocketAddr,
-    /// Whether the failure detector takes it for alive.
+    /// Whether the failure detector considers it alive.
     pub alive: bool,
-    /// When its heart was last seen to go on beating, whoever told it; `None` before the second
-    /// beat. Finer than `alive`, which waits for several beats that did not come: a live member's
-    /// is less than a second or two ago.
+    /// When its heartbeat last advanced, as reported by any peer; `None` before the second
+    /// heartbeat. Reacts faster than `alive`, which waits for several missed heartbeats. For a live
+    /// member it is at most a second or two old.
     pub heard: Option<Time>,
-    /// What it set.
+    /// The values it has published.
     pub values: BTreeMap<String, String>,
-    /// How often it has started.
+    /// Its generation, which increases with each start.
     pub generation: u64,
 }
 
-/// Gossip of one node. Dropping it stops it.
+/// A running gossip instance. Dropping it stops gossip.
 pub struct Gossip {
     shared: Arc<Shared>,
     changes: Receiver<()>,
@@ -140,10 +136,10 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Counts a start, and takes part from now on.
+    /// Starts gossip with a new generation.
     ///
     /// # Errors
-    /// When the address cannot be had, or the configuration is of no use.
+    /// The address cannot be bound, or the configuration is invalid.
     pub fn start(config: Config, keys: Keys) -> Result<Self, StartError> {
         if !check::is_node(&config.node) {
             return Err(StartError::Config("the node's id is not of letters and digits"));
@@ -168,10 +164,10 @@ impl Gossip {
         self.local
     }
 
-    /// Sets a value, which all members then see.
+    /// Publishes a value to all members.
     ///
     /// # Errors
-    /// When a limit is met; nothing is changed then.
+    /// A limit is exceeded; nothing is changed.
     pub fn set(&self, key: &str, value: &str) -> Result<(), SetError> {
         if !check::is_key(key) {
             return Err(SetError::Key);
@@ -196,51 +192,49 @@ impl Gossip {
         })
     }
 
-    /// Takes a value away.
+    /// Removes a published value.
     pub fn remove(&self, key: &str) {
         let removed: Result<(), SetError> =
             self.shared.change_values(|values| Ok(values.remove(key).is_some()));
         debug_assert!(removed.is_ok());
     }
 
-    /// Who is there, each node once, in the order of their ids. A node that is gone is told as not
-    /// alive for half a minute, and then no more.
+    /// The known peers, each once, ordered by id. A dead node is listed as not alive for 30 seconds
+    /// and then dropped.
     #[must_use]
     pub fn members(&self) -> Arc<Vec<Member>> {
         self.shared.members()
     }
 
-    /// Gets one message for any number of changes of what [`Gossip::members`] tells, apart from
-    /// [`Member::heard`].
+    /// Coalesced notifications of changes to [`Gossip::members`], ignoring [`Member::heard`].
     #[must_use]
     pub fn changes(&self) -> Receiver<()> {
         self.changes.clone()
     }
 
-    /// Puts other keys in use; see [`Keys`] for how to do so without a gap.
+    /// Replaces the keys; see [`Keys`] for rotation without downtime.
     pub fn rotate(&self, keys: Keys) {
         self.shared.set_keys(keys);
     }
 
-    /// Says who may be spoken of. Others are neither told nor taken over any more.
+    /// Sets the admitted nodes. Others are no longer reported or accepted from peers.
     pub fn admit(&self, nodes: Nodes) {
         self.shared.set_nodes(nodes);
     }
 
-    /// Says where nodes may be, in the place of the seeds: those that are not seen there are called
-    /// now and then. This is how two halves of a cluster find each other after they had forgotten
-    /// each other.
+    /// Replaces the seed addresses. Those without a live member are contacted periodically, which
+    /// heals a partition after both sides have forgotten each other.
     pub fn call(&self, addresses: Vec<SocketAddr>) {
         self.shared.set_addresses(addresses);
     }
 
-    /// What was sent, received and not taken.
+    /// Traffic and drop counters.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
     }
 
-    /// Is silent from now on. The others find out by themselves: gossip knows no farewell.
+    /// Stops gossip. There is no leave message; peers detect the failure themselves.
     pub fn stop(mut self) {
         self.end();
     }
@@ -248,7 +242,7 @@ impl Gossip {
     fn end(&mut self) {
         self.shared.stop();
         if let Some(thread) = self.thread.take() {
-            // It has nothing to tell, and what it panicked with is in the log.
+            // The thread returns nothing, and a panic is already logged.
             drop(thread.join());
         }
     }

@@ -1,7 +1,7 @@
-//! Messages that do not fit one datagram: cut, and joined again.
+//! Fragmentation and reassembly of messages that exceed one datagram.
 //!
-//! The parts of a message are sealed one after the other, so the counter of the first names it.
-//! A message that lacks a part is given up after [`WAIT`]; gossip says everything again.
+//! A message's fragments have consecutive counters, so the first counter identifies the message. An
+//! incomplete message is dropped after [`WAIT`]; gossip retransmits.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,22 @@ use super::link::DATAGRAM_BYTES_MAX;
 use super::seal::{HEAD_BYTES, Salt, TAG_BYTES};
 use crate::base::time::{Span, Time};
 
-/// How long a message may take to be whole.
+/// Reassembly timeout.
 const WAIT: Span = Span::from_secs(2);
-/// Messages that are not whole, of all senders: at most 1 MiB. One more takes the place of the
-/// oldest.
+/// Maximum incomplete messages across all senders (at most 1 MiB). The oldest is evicted.
 const JOINING_MAX: usize = 16;
-/// The same of one sender, so that it does not take the place of all others'.
+/// Maximum incomplete messages per sender, so that one sender cannot evict all others.
 const JOINING_OF_SENDER_MAX: usize = 4;
 
-/// Number and count, before the bytes of a part.
+/// The fragment header: index and count.
 const PART_HEAD_BYTES: usize = 2;
-/// Bytes of a message that fit one datagram whole.
+/// The largest message that needs no fragmentation.
 pub(super) const WHOLE_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - HEAD_BYTES - TAG_BYTES;
 const PART_BYTES: usize = WHOLE_BYTES_MAX - PART_HEAD_BYTES;
 const PARTS_MAX: usize = MESSAGE_BYTES_MAX.div_ceil(PART_BYTES);
 const _: () = assert!(PARTS_MAX <= u8::MAX as usize);
 
-/// The parts of a message that is too long for one datagram, each with its head.
+/// Splits a message into fragments, each with its header.
 pub(super) fn cut(message: &[u8]) -> impl Iterator<Item = ([u8; PART_HEAD_BYTES], &[u8])> {
     let count = message.len().div_ceil(PART_BYTES);
     let numbers = 0u8..;
@@ -34,29 +33,29 @@ pub(super) fn cut(message: &[u8]) -> impl Iterator<Item = ([u8; PART_HEAD_BYTES]
     numbers.zip(message.chunks(PART_BYTES)).map(move |(number, part)| ([number, count], part))
 }
 
-/// A message that is not whole yet.
+/// A message being reassembled.
 struct Joining {
     parts: Vec<Option<Vec<u8>>>,
     since: Time,
 }
 
-/// Messages that are not whole yet, by sender and the counter of the first part.
+/// Incomplete messages, by sender and first counter.
 #[derive(Default)]
 pub(super) struct Parts(BTreeMap<(Salt, u64), Joining>);
 
-/// What a part led to.
+/// The result of adding a fragment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Joined {
-    /// The message is whole.
+    /// The message is complete.
     Whole(Vec<u8>),
-    /// Others are awaited.
+    /// Fragments are still missing.
     NotYet,
-    /// This is not a part of anything.
+    /// The fragment is invalid.
     Malformed,
 }
 
 impl Parts {
-    /// Takes a part in: the datagram's sender, counter and text.
+    /// Adds a fragment, given its datagram's sender, counter and plaintext.
     pub(super) fn join(&mut self, now: Time, salt: Salt, counter: u64, text: &[u8]) -> Joined {
         self.0.retain(|_, joining| now.since(joining.since) <= WAIT);
         let Some((&[number, count], part)) = text.split_first_chunk::<PART_HEAD_BYTES>() else {
@@ -121,13 +120,13 @@ mod tests {
         (0..len).map(|i| u8::try_from(i % 251).unwrap()).collect()
     }
 
-    /// The texts of the parts of a message.
+    /// A message's encoded fragments.
     fn texts(message: &[u8]) -> Vec<Vec<u8>> {
         cut(message).map(|(head, part)| [&head, part].concat()).collect()
     }
 
     #[test]
-    fn what_is_cut_is_joined_in_any_order() {
+    fn fragments_are_reassembled_in_any_order() {
         for len in [PART_BYTES + 1, 2 * PART_BYTES, 10_000, MESSAGE_BYTES_MAX] {
             let message = message(len);
             let texts = texts(&message);
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_part_is_told() {
+    fn malformed_fragments_are_rejected() {
         let mut parts = Parts::default();
         let full = message(PART_BYTES);
         let part = |number, count, bytes: &[u8]| [&[number, count], bytes].concat();
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_whole_in_time_is_given_up() {
+    fn incomplete_messages_expire() {
         let texts = texts(&message(PART_BYTES + 1));
         let mut parts = Parts::default();
         assert_eq!(parts.join(NOW, salt(1), 0, &texts[0]), Joined::NotYet);
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_one_sender_does_not_drive_out_the_others() {
+    fn reassembly_memory_is_bounded_per_sender() {
         let text = &texts(&message(MESSAGE_BYTES_MAX))[0];
         let mut parts = Parts::default();
         assert_eq!(parts.join(NOW, salt(1), 7, text), Joined::NotYet);

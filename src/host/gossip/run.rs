@@ -1,4 +1,4 @@
-//! The thread of gossip: starts chitchat, starts it again if it ends, and tells who is there.
+//! The gossip thread: runs chitchat, restarts it if it exits, and publishes the member list.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,25 +27,25 @@ use super::{Member, generation};
 use crate::base::time::{Span, Time};
 use crate::host::entropy;
 
-/// A member speaks with up to three others, and one that is gone, each time.
+/// Round interval. Each round contacts up to three live peers and one dead one.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long a node that is gone is remembered. After half of it, it is not spoken of any more.
+/// How long a dead node is remembered. It is no longer gossiped after half this time.
 const DEAD_GRACE: Duration = Duration::from_secs(30);
-/// How long a value that was taken away is remembered.
+/// Tombstone lifetime.
 const DELETED_GRACE: Duration = Duration::from_secs(60);
-/// Mean intervals without a beat after which a node is taken for dead.
+/// Failure threshold: mean intervals without a heartbeat before a node is considered dead.
 const PHI: f64 = 8.0;
-/// Intervals that the mean is of.
+/// Sample window of the failure detector.
 const SAMPLES: usize = 100;
-/// An interval beyond this is no sample.
+/// Longer intervals are not sampled.
 const SAMPLE_MAX: Duration = Duration::from_secs(5);
-/// After this node was stopped itself, others that seem dead have so long to be heard.
+/// After this node itself stalled, peers are not reported dead for this long.
 const STALL_GRACE: Span = Span::from_secs(2);
-/// After a start of chitchat others that are not met yet are told as they were, so long.
+/// After chitchat starts, peers not seen yet keep their previous state for this long.
 const START_GRACE: Span = Span::from_secs(4);
-/// One address that nobody is seen at is called each time, and what is told is looked at.
+/// Interval for contacting one address without a live member and refreshing the member list.
 const ROUND: Duration = Duration::from_secs(2);
-/// Before chitchat is started again: the first time, and at most.
+/// Initial and maximum restart backoff.
 const RESTART: Duration = Duration::from_millis(200);
 const RESTART_MAX: Duration = Duration::from_secs(30);
 
@@ -96,7 +96,7 @@ async fn run(
                 wait(&nudged, pause).await;
             }
         }
-        // Each start has its own salt; without random bytes there is none.
+        // Each run needs a fresh salt, so wait until entropy is available.
         salt = loop {
             if shared.is_stopped() {
                 return;
@@ -109,7 +109,7 @@ async fn run(
     }
 }
 
-/// Waits that long, or until the owner wants something.
+/// Sleeps for `span`, or until the owner sends a wake-up.
 async fn wait(nudged: &Receiver<()>, span: Duration) {
     let woken = async {
         match nudged.recv().await {
@@ -126,29 +126,29 @@ struct Running {
     handle: ChitchatHandle,
     own: ChitchatId,
     began: Time,
-    /// Which of the addresses is called next.
+    /// Round-robin index of the next address to contact.
     turn: usize,
 }
 
 /// Why [`Running`] ended.
 enum End {
-    /// The owner wants it.
+    /// The owner stopped it.
     Stopped,
-    /// Another start is needed for the others to listen.
+    /// Peers ignore this generation, so a new one is needed.
     Disowned,
-    /// It panicked, or gave up.
+    /// chitchat panicked or failed.
     Broken(String),
 }
 
 /// Why [`Running`] woke up.
 enum Woken {
-    /// Something else is wanted.
+    /// The desired state changed.
     Nudged,
-    /// Others are alive, or have new values.
+    /// The live peers or their values changed.
     Changed,
     /// Time for a round.
     Round,
-    /// It has ended.
+    /// chitchat exited.
     Ended(String),
 }
 
@@ -173,7 +173,7 @@ impl Running {
         Ok(Self { shared: Arc::clone(shared), carrier, handle, own, began, turn: 0 })
     }
 
-    /// Does what is wanted and tells what is there, until chitchat ends or the owner stops it.
+    /// Applies the desired state and publishes members, until chitchat exits or the owner stops it.
     async fn until_it_ends(mut self, nudged: &Receiver<()>) -> End {
         let mut watcher = self.handle.chitchat().lock().await.live_nodes_watcher();
         let ended = self.handle.termination_watcher();
@@ -187,7 +187,7 @@ impl Running {
                 return End::Stopped;
             }
             if self.shared.is_disowned() {
-                // Until its loop has ended it reads what is for the next one.
+                // Wait for its loop to exit, or it would consume datagrams meant for the next run.
                 return match self.handle.shutdown().await {
                     Ok(()) => End::Disowned,
                     Err(error) => End::Broken(error.to_string()),
@@ -195,12 +195,12 @@ impl Running {
             }
             let nudge = async {
                 match nudged.recv().await {
-                    // Its other end is in `shared`.
+                    // The sender is in `shared`.
                     Ok(()) | Err(_) => Woken::Nudged,
                 }
             };
             let changed = async {
-                // Its other end is in chitchat, whose end is seen below.
+                // The sender is in chitchat, whose exit is handled below.
                 match watcher.changed().await {
                     Ok(()) => Woken::Changed,
                     Err(_) => std::future::pending().await,
@@ -226,7 +226,7 @@ impl Running {
         }
     }
 
-    /// Makes the values of this node those that are wanted.
+    /// Reconciles this node's published values with the desired ones.
     async fn set_values(&self) {
         let wanted = self.shared.values();
         let mut chitchat = self.handle.chitchat().lock_arc().await;
@@ -266,7 +266,7 @@ impl Running {
         self.shared.tell(members.into_values().collect());
     }
 
-    /// Speaks with one of the addresses where nobody is seen.
+    /// Contacts one address that has no live member.
     fn call(&mut self) {
         let members = self.shared.members();
         let seen = |address: &SocketAddr| {
@@ -282,7 +282,7 @@ impl Running {
     }
 }
 
-/// Each node once: its newest start that is alive, or else its newest.
+/// One member per node: its newest live generation, or else its newest.
 fn newest(
     chitchat: &Chitchat,
     beats: &BTreeMap<ChitchatId, Time>,
@@ -304,8 +304,8 @@ fn newest(
     members
 }
 
-/// This node was stopped, so it has heard of nobody: that says nothing of them. Who was alive before
-/// still is.
+/// Keeps previously live members alive after a local stall, since missed heartbeats then say
+/// nothing about them.
 fn hold(members: &mut BTreeMap<String, Member>, before: &[Member]) {
     for old in before.iter().filter(|old| old.alive) {
         let member = members.get_mut(&old.node);
@@ -341,7 +341,7 @@ fn chitchat_config(shared: &Shared, own: ChitchatId) -> ChitchatConfig {
         marked_for_deletion_grace_period: DELETED_GRACE,
         catchup_callback: None,
         extra_liveness_predicate: None,
-        // Its other version compresses what `compact` makes shorter than that.
+        // The other version adds compression, but `compact` is shorter.
         protocol_version: ProtocolVersion::V0,
     }
 }

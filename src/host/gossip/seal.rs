@@ -1,15 +1,15 @@
-//! The seal of one datagram: layout, keys, and what it is bound to.
+//! Authenticated encryption of gossip datagrams: layout, keys and associated data.
 //!
 //! ```text
 //! version 4 bits, kind 4 bits | key 1 | receiver 4 | salt 12 | counter 6 | sealed … | tag 16
 //! ```
-//! The sender's key is derived from the cluster's key and its salt (HKDF-SHA256), the nonce is the
-//! counter (ChaCha20-Poly1305, RFC 8439). The head and the whole salt of the receiver are
-//! authenticated with the text, so that a datagram opens only where and while it was meant to.
+//! The sender's key is derived from the cluster key and the sender's salt (HKDF-SHA256), and the
+//! nonce is the counter (ChaCha20-Poly1305, RFC 8439). The header and the receiver's full salt are
+//! associated data, so only the intended receiver accepts a datagram, and only until it restarts.
 //!
-//! Invariant: a (key, nonce) pair seals at most once. The salt is drawn afresh at each start, the
-//! counter only grows. No clock and no file is trusted for that: a board has no clock, and a card
-//! that is restored from a copy has counted before.
+//! Invariant: a (key, nonce) pair encrypts at most once. The salt is random at each start, and the
+//! counter only increases. This relies on neither a clock nor a file: boards have no real-time
+//! clock, and an SD card restored from a backup would repeat counters.
 
 use std::fmt;
 
@@ -18,11 +18,11 @@ use ring::{digest, hkdf};
 
 /// Bytes of a cluster key.
 pub const KEY_BYTES: usize = 32;
-/// Bytes before the sealed text.
+/// Header size.
 pub(super) const HEAD_BYTES: usize = 24;
-/// Bytes behind it.
+/// Authentication tag size.
 pub(super) const TAG_BYTES: usize = 16;
-/// The counter's limit; a sender that comes to it is silent until it starts again.
+/// The highest counter. A sender that exhausts it sends nothing until it restarts.
 pub(super) const COUNTER_MAX: u64 = (1 << 48) - 1;
 
 const VERSION: u8 = 1;
@@ -30,18 +30,16 @@ const SALT_BYTES: usize = 12;
 const PURPOSE: &[u8] = b"skep gossip 1";
 const NUMBER: &[u8] = b"skep gossip key number 1";
 
-/// A key of the cluster, with a number.
+/// A numbered cluster key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key {
-    /// Tells it from others; two keys in use have two numbers. Only the low byte is on the wire, as a
-    /// hint.
+    /// Identifies the key; keys in use have distinct numbers. Only the low byte is sent, as a hint.
     pub number: u32,
-    /// The secret.
     pub secret: [u8; KEY_BYTES],
 }
 
 impl Key {
-    /// A key whose number follows from its secret, and tells nothing of it.
+    /// Creates a key whose number is a hash of the secret and does not reveal it.
     #[must_use]
     pub fn new(secret: [u8; KEY_BYTES]) -> Self {
         let mut context = digest::Context::new(&digest::SHA256);
@@ -59,16 +57,16 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The keys in use: both open, one seals.
+/// The keys in use: both decrypt, one encrypts.
 ///
-/// A rotation without a gap takes two steps, each done on all nodes before the next: first the new
-/// key is `also` everywhere, then it seals and the old one is `also`. A third step with no `also`
-/// shuts out who knows only the old one.
+/// Rotation without downtime takes two steps, each completed on all nodes before the next: add the
+/// new key as `also`, then make it `seal` with the old key as `also`. A third step removes `also`,
+/// which locks out nodes that have only the old key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// Seals what is sent.
+    /// The primary key, used for encryption.
     pub seal: Key,
-    /// Opens as well.
+    /// A secondary key, used only for decryption.
     pub also: Option<Key>,
 }
 
@@ -85,12 +83,12 @@ impl Key {
     }
 }
 
-/// Names one start of one sender.
+/// A random id for one run of one sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Salt(pub [u8; SALT_BYTES]);
 
 impl Salt {
-    /// What a datagram without a receiver is bound to.
+    /// The receiver salt of a datagram that has no specific receiver.
     pub(super) const NOBODY: Self = Self([0; SALT_BYTES]);
 
     fn tag(&self) -> [u8; 4] {
@@ -98,26 +96,26 @@ impl Salt {
         [a, b, c, d]
     }
 
-    /// Whether a head names this receiver.
+    /// Whether the header is addressed to this salt.
     pub(super) fn is_named_by(&self, head: &Head) -> bool {
         self.tag() == head.receiver
     }
 }
 
-/// What a datagram is.
+/// The datagram type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A whole message.
     Data = 0,
-    /// A part of one.
+    /// A message fragment.
     Part = 1,
-    /// "I do not know your salt": bound to nobody, holds nothing.
+    /// Requests the peer's salt. Has no payload and is not bound to a receiver.
     Hello = 2,
-    /// The answer, bound to who asked: the head has the salt.
+    /// The response to Hello, bound to the requester. The header carries the salt.
     Welcome = 3,
 }
 
-/// The part of a datagram that is not secret.
+/// The plaintext datagram header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) kind: Kind,
@@ -128,7 +126,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    /// The head of a datagram, if it is long enough and of this version.
+    /// Parses the header; `None` if the datagram is too short or has an unknown version or type.
     pub(super) fn read(datagram: &[u8]) -> Option<Self> {
         if datagram.len() < HEAD_BYTES + TAG_BYTES {
             return None;
@@ -157,7 +155,7 @@ impl Head {
     }
 }
 
-/// One sender's key, for as long as it runs and the cluster's key is in use.
+/// A sender's derived key, valid for one run and one cluster key.
 pub(super) struct SenderKey(LessSafeKey);
 
 impl SenderKey {
@@ -166,7 +164,7 @@ impl SenderKey {
         let info = [PURPOSE, cluster.as_bytes()];
         let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, &salt.0).extract(&key.secret);
         let mut bytes = [0; KEY_BYTES];
-        // The two only fail on lengths, which are constants here.
+        // These calls fail only on invalid lengths, which are constants here.
         let key = extracted
             .expand(&info, hkdf::HKDF_SHA256)
             .and_then(|okm| okm.fill(&mut bytes))
@@ -175,7 +173,7 @@ impl SenderKey {
         Self(LessSafeKey::new(key))
     }
 
-    /// A datagram with that text, bound to its receiver.
+    /// Encrypts `text` into a datagram bound to `receiver`.
     pub(super) fn seal(
         &self,
         (kind, key): (Kind, u8),
@@ -200,7 +198,7 @@ impl SenderKey {
         datagram
     }
 
-    /// The text of a datagram, if this key sealed it for that receiver.
+    /// Decrypts a datagram; `None` unless this key encrypted it for `receiver`.
     pub(super) fn open<'a>(
         &self,
         head: &Head,
@@ -250,9 +248,9 @@ mod tests {
         sender.open(&head, receiver, &mut datagram).map(<[u8]>::to_owned)
     }
 
-    /// The layout is frozen: another release must read it.
+    /// The layout is frozen, because other releases must read it.
     #[test]
-    fn the_bytes_on_the_wire() {
+    fn wire_format_is_stable() {
         let hex: String = sealed().iter().map(|byte| format!("{byte:02x}")).collect();
         let want = "110302020202010101010101010101010101\
                     00000000004d";
@@ -261,13 +259,13 @@ mod tests {
     }
 
     #[test]
-    fn only_the_receiver_in_the_cluster_with_the_key_opens() {
+    fn decryption_requires_key_cluster_and_receiver() {
         let datagram = sealed();
         let head = Head::read(&datagram).unwrap();
         assert_eq!((head.kind, head.key, head.salt, head.counter), (Kind::Part, 3, ME, 77));
         assert!(YOU.is_named_by(&head) && !ME.is_named_by(&head));
         assert_eq!(open(&datagram, &key(3), "swarm", &YOU).unwrap(), b"hello");
-        // The number is not a part of the secret, all else is.
+        // The key number does not affect derivation; everything else does.
         assert!(open(&datagram, &key(4), "swarm", &YOU).is_some());
         assert_eq!(open(&datagram, &key(3), "swarn", &YOU), None);
         assert_eq!(open(&datagram, &key(3), "swarm", &Salt::NOBODY), None);
@@ -276,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_can_be_changed_and_no_byte_cut() {
+    fn bit_flips_and_truncation_are_rejected() {
         let datagram = sealed();
         for bit in 0..datagram.len() * 8 {
             let mut forged = datagram.clone();
@@ -289,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_follows_from_the_secret() {
+    fn key_number_is_derived_from_the_secret() {
         let number = |byte| Key::new([byte; KEY_BYTES]).number;
         assert_eq!(number(1), number(1));
         assert_ne!(number(1), number(2));
@@ -297,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_not_shown() {
+    fn debug_output_hides_secrets() {
         let keys = Keys { seal: key(258), also: Some(key(2)) };
         assert_eq!(format!("{keys:?}"), "Keys { seal: Key(258), also: Some(Key(2)) }");
         assert_eq!(keys.with_tag(2).count(), 2);

@@ -1,4 +1,4 @@
-//! What the thread of gossip and those who ask it have in common.
+//! State shared between the gossip thread and its owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,18 +12,20 @@ use super::seal::Keys;
 use super::{Config, Member};
 use crate::base::time::{Span, Time};
 
-/// When the loop has no turn for so long it was stopped, or starved: it has one each half second.
+/// A longer gap between loop iterations (normally half a second) means the process was suspended or
+/// starved.
 const STALL: Span = Span::from_millis(1_200);
 
-/// A start of which others know more than it said is given up when that is seen again so long
-/// after, and it has lasted so long: one that lies must not keep a node from being there.
+/// When peers report newer state for our generation, it is replaced only after `DISOWNED_AFTER`,
+/// and once it has run for `DISOWNED_EVERY`. This stops a lying peer from keeping a node out of
+/// gossip.
 const DISOWNED_AFTER: Span = Span::from_secs(1);
 const DISOWNED_EVERY: Span = Span::from_secs(6);
 
-/// Who may be spoken of.
+/// The nodes that gossip admits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Nodes {
-    /// Everyone who knows the key, up to a limit: where the members of the cluster are not known.
+    /// Any node with the key, up to a limit. Used when the cluster's membership is unknown.
     #[default]
     All,
     /// Only these.
@@ -31,7 +33,7 @@ pub enum Nodes {
 }
 
 impl Nodes {
-    /// Whether a node may be spoken of.
+    /// Whether a node is admitted.
     #[must_use]
     pub fn admit(&self, node: &str) -> bool {
         match self {
@@ -41,7 +43,7 @@ impl Nodes {
     }
 }
 
-/// What is wanted and what is known, each behind a lock that is held for no wait.
+/// Desired and observed state, each behind a lock that is never held while waiting.
 pub(super) struct Shared {
     pub(super) config: Config,
     pub(super) counters: Counters,
@@ -51,7 +53,7 @@ pub(super) struct Shared {
     changed: Sender<()>,
 }
 
-/// What the owner asked for.
+/// The desired state, set by the owner.
 struct Wanted {
     values: BTreeMap<String, String>,
     keys: Keys,
@@ -60,21 +62,21 @@ struct Wanted {
     stop: bool,
 }
 
-/// What gossip tells.
+/// The state observed by gossip.
 #[derive(Default)]
 struct Known {
     members: Arc<Vec<Member>>,
-    /// When a heart was last seen to go on beating.
+    /// When each generation's heartbeat last advanced.
     beats: BTreeMap<ChitchatId, Time>,
     turn: Option<Time>,
     stalled: Option<Time>,
-    /// When this start of chitchat began, and when others were first seen to know more of it.
+    /// When this chitchat run started, and when peers first reported newer state for it.
     began: Time,
     disowned: Option<Time>,
 }
 
 impl Shared {
-    /// Also gives the ends that are woken: the thread's, and the one that is told of changes.
+    /// Also returns two receivers: the thread's wake-ups and the change notifications.
     pub(super) fn new(config: Config, keys: Keys) -> (Self, Receiver<()>, Receiver<()>) {
         let (nudge, nudged) = bounded(1);
         let (changed, changes) = bounded(1);
@@ -97,7 +99,7 @@ impl Shared {
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        // Each change is one assignment.
+        // Poisoning is harmless: each change is a single assignment.
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -118,7 +120,7 @@ impl Shared {
         self.wanted().stop
     }
 
-    /// Changes the values if `change` says that it did.
+    /// Applies `change`, and wakes the thread if it returns true.
     pub(super) fn change_values<E>(
         &self,
         change: impl FnOnce(&mut BTreeMap<String, String>) -> Result<bool, E>,
@@ -159,7 +161,7 @@ impl Shared {
         self.wanted().addresses.clone()
     }
 
-    /// Notes that the loop has its turn.
+    /// Records a loop iteration, for stall detection.
     pub(super) fn turn(&self) -> Time {
         let now = self.config.clock.mono();
         self.turn_at(now);
@@ -174,12 +176,12 @@ impl Shared {
         known.turn = Some(now);
     }
 
-    /// How long ago the loop was found to have been stopped.
+    /// Time since the last detected stall.
     pub(super) fn since_stall(&self, now: Time) -> Option<Span> {
         self.known().stalled.map(|stalled| now.since(stalled))
     }
 
-    /// A start of chitchat begins.
+    /// Records the start of a chitchat run.
     pub(super) fn begin(&self) -> Time {
         let now = self.config.clock.mono();
         let mut known = self.known();
@@ -188,7 +190,7 @@ impl Shared {
         now
     }
 
-    /// Others know more of this start than it said.
+    /// Records that peers have newer state for our generation than we do.
     pub(super) fn disowned(&self) {
         let now = self.config.clock.mono();
         let mut known = self.known();
@@ -199,7 +201,7 @@ impl Shared {
         }
     }
 
-    /// Whether this start is to be given up for another.
+    /// Whether to restart with a new generation.
     pub(super) fn is_disowned(&self) -> bool {
         let now = self.config.clock.mono();
         let known = self.known();
@@ -215,7 +217,7 @@ impl Shared {
         }
     }
 
-    /// When each was last seen to go on beating; those that `keep` does not hold are forgotten.
+    /// Returns the last heartbeat times, after removing the ids that `keep` rejects.
     pub(super) fn beats(&self, keep: impl Fn(&ChitchatId) -> bool) -> BTreeMap<ChitchatId, Time> {
         let mut known = self.known();
         known.beats.retain(|id, _| keep(id));
@@ -239,7 +241,7 @@ impl Shared {
         members
     }
 
-    /// Tells who is there now; who waits is told if that is not what was.
+    /// Publishes the member list, and notifies the owner if it changed.
     pub(super) fn tell(&self, members: Vec<Member>) {
         let mut known = self.known();
         let same =
@@ -255,7 +257,7 @@ impl Shared {
     }
 }
 
-/// Wakes who waits at the other end, if it is not on its way already.
+/// Sends a wake-up, unless one is already pending.
 fn wake(sender: &Sender<()>) {
     match sender.try_send(()) {
         Ok(()) | Err(_) => {}

@@ -1,7 +1,7 @@
-//! Which counters of one sender were seen: each is taken once.
+//! A sliding anti-replay window: accepts each counter of a sender once.
 
-/// How far behind the highest one a counter may be. Above the parts of two messages, so that
-/// datagrams that overtake each other are not lost.
+/// Window size. Larger than the fragment count of two messages, so that reordered datagrams are not
+/// lost.
 const WIDTH: u64 = 128;
 
 /// The highest counter of a sender, and which of the [`WIDTH`] up to it were seen.
@@ -14,7 +14,7 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Whether a counter was not seen, and is not so old that this is not known any more.
+    /// Whether a counter is unseen and not older than the window.
     pub(super) const fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
             return true;
@@ -23,7 +23,7 @@ impl Window {
         behind < WIDTH && self.seen >> behind & 1 == 0
     }
 
-    /// Takes a counter; false if it is not fresh.
+    /// Marks a counter as seen. Returns false for a duplicate or expired one.
     pub(super) fn take(&mut self, counter: u64) -> bool {
         if !self.is_fresh(counter) {
             return false;
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_taken_once_and_the_old_not_at_all() {
+    fn rejects_duplicate_and_expired_counters() {
         let mut window = Window::default();
         for counter in [0, 5, 3, 4, 130, 128] {
             assert!(window.take(counter), "{counter}");
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn it_agrees_with_a_set() {
+    fn matches_a_reference_set() {
         let mut rng = crate::base::rng::Rng::new(1);
         let mut window = Window::default();
         let (mut seen, mut highest) = (std::collections::BTreeSet::new(), 0);

@@ -1,9 +1,8 @@
-//! chitchat's messages as data: what this node's chitchat writes is taken apart here, and what it
-//! is to read is put together.
+//! Decodes the messages that the local chitchat sends, and encodes the ones it receives.
 //!
-//! Neither goes over the wire (`compact` does). So chitchat's decoder sees nothing but our own
-//! writing, of what `check` has left. The format is chitchat 0.13's (`message_serialize.rs`,
-//! `serialize.rs`, `digest.rs`, `delta.rs`), version 0: its version 1 only adds compression.
+//! This format never goes over the network (`compact` does), so chitchat's decoder sees only our
+//! own encoding of what `check` let through. The format is chitchat 0.13's (`message_serialize.rs`,
+//! `serialize.rs`, `digest.rs`, `delta.rs`), version 0; version 1 only adds compression.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str;
@@ -13,34 +12,34 @@ use chitchat::ChitchatId;
 
 use super::MESSAGE_BYTES_MAX;
 
-/// Bytes of a delta when it is unpacked. One that is longer is read up to there.
+/// Maximum decompressed size of a delta. A longer one is truncated.
 const STREAM_BYTES_MAX: usize = 256 << 10;
 
 const MAGIC: u16 = 45_139;
 /// chitchat's `ProtocolVersion::V0`.
 const VERSION: u8 = 0;
-/// The largest block that chitchat's decoder has room for.
+/// The largest block that chitchat's decoder accepts.
 const BLOCK_BYTES_MAX: usize = 65_535;
 
-/// What members tell each other.
+/// A gossip message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// What I know of.
+    /// The sender's digest.
     Syn { cluster: String, digest: Vec<Known> },
-    /// What I know of, and what you lack.
+    /// The sender's digest, and the updates that the receiver lacks.
     SynAck { digest: Vec<Known>, delta: Vec<Section> },
-    /// What you lack.
+    /// The updates that the receiver lacks.
     Ack { delta: Vec<Section> },
 }
 
 impl Message {
-    /// Whether it says that there is nothing to say: who lacks nothing needs no answer.
+    /// Whether this is an Ack without updates, which need not be sent.
     pub(super) fn is_empty(&self) -> bool {
         matches!(self, Self::Ack { delta } if delta.is_empty())
     }
 }
 
-/// How much is known of one start of a node.
+/// A digest entry for one node generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Known {
     pub(super) id: ChitchatId,
@@ -49,7 +48,7 @@ pub(super) struct Known {
     pub(super) max_version: u64,
 }
 
-/// What is new of one start of a node.
+/// The part of a delta for one node generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Section {
     pub(super) id: ChitchatId,
@@ -58,25 +57,25 @@ pub(super) struct Section {
     pub(super) what: News,
 }
 
-/// What a section holds.
+/// The content of a section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum News {
-    /// Values in the order of their versions, which all differ; perhaps none.
+    /// Zero or more values, in strictly increasing version order.
     Values(Vec<Value>),
-    /// No value, but this version.
+    /// No values, only a new maximum version.
     Version(u64),
 }
 
 /// The highest of chitchat's `DeletionStatusMutation`.
 const STATUS_MAX: u8 = 2;
 
-/// A value, or that there is none any more.
+/// A key-value update or a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Value {
     pub(super) key: String,
     pub(super) value: String,
     pub(super) version: u64,
-    /// chitchat's `DeletionStatusMutation`: set, deleted, deleted after a while.
+    /// chitchat's `DeletionStatusMutation`: set, deleted, or deleted after a TTL.
     pub(super) status: u8,
 }
 
@@ -90,17 +89,18 @@ impl News {
     }
 }
 
-/// Sections while they are read. Refuses what chitchat would not survive: versions that do not grow,
-/// a version behind values, a node twice.
+/// Builds delta sections during decoding. Rejects what would crash chitchat: non-increasing
+/// versions, a version after values, or a duplicate node.
 #[derive(Default)]
 pub(super) struct Deltas {
     sections: Vec<Section>,
-    /// Sections of nobody are read as well, and forgotten.
+    /// The current section has an unknown id: it is validated and then dropped.
     nobody: bool,
 }
 
 impl Deltas {
-    /// Begins a section. `None` from here and from what follows: the message is to be refused.
+    /// Starts a section. `None` from this or the following methods means that the message must be
+    /// rejected.
     pub(super) fn section(
         &mut self,
         id: Option<ChitchatId>,
@@ -115,7 +115,7 @@ impl Deltas {
         (!again).then_some(())
     }
 
-    /// A value of the section that was begun.
+    /// Adds a value to the current section.
     pub(super) fn value(&mut self, value: Value) -> Option<()> {
         let News::Values(values) = &mut self.sections.last_mut()?.what else { return None };
         let grows = values.last().map_or(0, |last| last.version) < value.version;
@@ -144,8 +144,8 @@ impl Deltas {
     }
 }
 
-/// Takes a message of this node's chitchat apart. `None` if it is none, or a complaint
-/// (`BadCluster`), which nobody here has a use for.
+/// Decodes a message from the local chitchat. `None` if it is invalid or a `BadCluster`, which is
+/// not needed here.
 pub(super) fn read(message: &[u8]) -> Option<Message> {
     if message.len() > MESSAGE_BYTES_MAX {
         return None;
@@ -183,7 +183,7 @@ fn delta(rest: &mut Reader<'_>) -> Option<Vec<Section>> {
     while !rest.0.is_empty() {
         match operation(&mut rest) {
             Some(operation) => operation.put(&mut deltas)?,
-            // What is behind the limit comes with the next message, as each part is of use.
+            // Each prefix is valid by itself; the rest comes in the next message.
             None if stream.cut => break,
             None => return None,
         }
@@ -220,10 +220,10 @@ fn operation(rest: &mut Reader<'_>) -> Option<Operation> {
     })
 }
 
-/// Blocks put together.
+/// Concatenated, decompressed blocks.
 struct Stream {
     bytes: Vec<u8>,
-    /// There was more than the limit.
+    /// The stream was truncated at the limit.
     cut: bool,
 }
 
@@ -256,8 +256,8 @@ fn unpack(rest: &mut Reader<'_>) -> Option<Stream> {
     }
 }
 
-/// Puts a message together. What does not fit is left out at the end of a delta, where it is of no
-/// harm: it is said again. The digest must fit.
+/// Encodes a message. An oversized delta is truncated; the rest arrives in a later round. The
+/// digest must fit.
 pub(super) fn write(message: &Message) -> Vec<u8> {
     let mut out = Vec::with_capacity(1_024);
     out.extend(MAGIC.to_le_bytes());
@@ -323,7 +323,7 @@ fn operations(section: &Section) -> impl Iterator<Item = Vec<u8>> {
     std::iter::once(first).chain(values).chain(version)
 }
 
-/// Bytes of a stream of so many bytes.
+/// The encoded size of a stream of `len` bytes.
 const fn blocks_bytes(len: usize) -> usize {
     len + len.div_ceil(BLOCK_BYTES_MAX) * 3 + 1
 }
@@ -338,7 +338,7 @@ fn blocks(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn text(out: &mut Vec<u8>, text: &str) {
-    // What was read was not longer than this.
+    // Decoding has already bounded the length.
     out.extend(u16::try_from(text.len()).unwrap_or(u16::MAX).to_le_bytes());
     out.extend_from_slice(text.as_bytes());
 }
@@ -363,7 +363,7 @@ pub(super) fn address(out: &mut Vec<u8>, address: SocketAddr) {
     out.extend(address.port().to_le_bytes());
 }
 
-/// Bytes of an id with a name of so many bytes, at most.
+/// The maximum encoded size of an id whose name has `name` bytes.
 pub(super) const fn id_bytes_max(name: usize) -> usize {
     2 + name + 8 + 17 + 2
 }
@@ -371,7 +371,7 @@ pub(super) const fn id_bytes_max(name: usize) -> usize {
 /// Bytes of an entry of a digest, without its id.
 pub(super) const KNOWN_BYTES: usize = 24;
 
-/// What is left of some bytes.
+/// A cursor over the remaining input.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {

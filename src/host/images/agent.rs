@@ -1,4 +1,4 @@
-//! The HTTP agent of a session: which authorities it trusts and how long it waits.
+//! Builds the HTTP client for a registry session: trusted CAs and timeouts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use super::error::{ImageError, Result};
 use super::registry::RegistryConfig;
 
-/// Loopback is always insecure, as in Docker; others by name.
+/// Whether a registry is insecure: loopback always, as in Docker, and others if listed in `named`.
 pub(super) fn is_insecure(host: &str, named: &[String]) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if !port.ends_with(']') => name,
@@ -24,8 +24,8 @@ pub(super) fn is_insecure(host: &str, named: &[String]) -> bool {
         || named.iter().any(|entry| entry == host || entry == name)
 }
 
-/// An agent that trusts the system's and the user's own authorities; where the system has none,
-/// the user's own, or with `bundled` those that the program brings.
+/// Builds a client that trusts the system's and the user's CAs. Uses the bundled roots instead if
+/// `bundled` is set or there are no others.
 pub(super) fn agent(config: &RegistryConfig, is_insecure: bool, bundled: bool) -> Result<Agent> {
     let mut roots = Vec::new();
     let files = system_roots(config).into_iter().chain(&config.ca_files);
@@ -54,10 +54,7 @@ pub(super) fn agent(config: &RegistryConfig, is_insecure: bool, bundled: bool) -
     Ok(config.new_agent())
 }
 
-/// The certificates in a file of PEM items; what else is in it is passed over.
-///
-/// # Errors
-/// When the file cannot be read.
+/// Reads the certificates in a PEM file, ignoring other items.
 pub fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>> {
     let pem = fs::read(path).map_err(|e| ImageError::io("read certificates of", path, e))?;
     let items = parse_pem(&pem).filter_map(|item| match item {
@@ -67,7 +64,7 @@ pub fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>> {
     Ok(items.collect())
 }
 
-/// Whether the program's own authorities may know a registry that the files do not.
+/// Whether the bundled roots are worth trying: there are user CAs but no system CAs.
 pub(super) fn may_need_bundled(config: &RegistryConfig) -> bool {
     system_roots(config).is_none() && !config.ca_files.is_empty()
 }

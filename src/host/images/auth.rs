@@ -1,20 +1,20 @@
-//! Who one is at a registry: credentials, and the challenges that registries answer with.
+//! Registry authentication: the credential cache and `WWW-Authenticate` challenges.
 
 use std::collections::VecDeque;
 
 use crate::base::base64;
 pub use crate::model::registry_auth::RegistryAuth as Credentials;
 
-/// Repositories whose credentials are kept; the ones given first go for the ones given last.
+/// Maximum repositories with cached credentials; the oldest entry is evicted.
 const KEPT_MAX: usize = 256;
 
-/// Credentials that came with a service, for the pulls of its tasks on this node. In memory alone: they
-/// are written nowhere, reach no other node, and are forgotten when the daemon ends.
+/// Credentials submitted with a service, for this node's task pulls. Held in memory only: never
+/// persisted or sent to another node.
 #[derive(Debug, Default)]
 pub(super) struct Kept(VecDeque<(String, Credentials)>);
 
 impl Kept {
-    /// Keeps them for a repository, `registry/path`, instead of what was there.
+    /// Stores or replaces the credentials of a repository (`registry/path`).
     pub(super) fn put(&mut self, repository: &str, credentials: Credentials) {
         self.0.retain(|(name, _)| name != repository);
         if self.0.len() >= KEPT_MAX {
@@ -28,14 +28,14 @@ impl Kept {
     }
 }
 
-/// What a registry wants to see.
+/// A registry's authentication challenge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Challenge {
     Basic,
     Bearer { realm: String, service: Option<String>, scope: Option<String> },
 }
 
-/// The first challenge of a `WWW-Authenticate` header that is understood.
+/// Parses the first challenge of a `WWW-Authenticate` header, if its scheme is supported.
 pub(super) fn read_challenge(header: &str) -> Option<Challenge> {
     let (scheme, rest) = header.trim().split_once(' ').unwrap_or((header.trim(), ""));
     if scheme.eq_ignore_ascii_case("basic") {
@@ -91,7 +91,7 @@ pub(super) fn basic(username: &str, password: &str) -> String {
     format!("Basic {}", base64::encode(format!("{username}:{password}").as_bytes()))
 }
 
-/// A value as it may stand in a query or a form.
+/// Percent-encodes a value for a query or form.
 pub(super) fn percent(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_credentials_of_a_repository_count_and_few_are_kept() {
+    fn credential_cache_replaces_and_evicts() {
         let mut kept = Kept::default();
         let of = |n: usize| Credentials::Identity(n.to_string());
         kept.put("r/a", of(1));

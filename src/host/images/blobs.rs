@@ -1,4 +1,5 @@
-//! The content store: files named by the sha256 of their bytes, verified before they get the name.
+//! The content-addressed blob store. Files are named by their sha256 and verified before they are
+//! published.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -22,7 +23,7 @@ impl Inner {
         self.root.join("blobs/sha256").join(digest.hex())
     }
 
-    /// Whether the blob is here in full.
+    /// Whether the complete blob is present.
     pub(super) fn has_blob(&self, digest: &Digest) -> bool {
         self.blob_path(digest).is_file()
     }
@@ -44,7 +45,7 @@ impl Inner {
         list().map_err(|e| ImageError::io("read", &directory, e))
     }
 
-    /// A whole small blob, verified again: the disk may have changed it.
+    /// Reads a small blob and verifies it, to detect disk corruption.
     pub(super) fn read_blob(&self, digest: &Digest) -> Result<Vec<u8>> {
         let path = self.blob_path(digest);
         let io = |e| ImageError::io("read", &path, e);
@@ -58,7 +59,7 @@ impl Inner {
         Ok(bytes)
     }
 
-    /// Reads a blob of any size again: the disk may have changed it.
+    /// Verifies a blob of any size, to detect disk corruption.
     pub(super) fn verify_blob(&self, digest: &Digest) -> Result<()> {
         let path = self.blob_path(digest);
         let io = |e| ImageError::io("read", &path, e);
@@ -71,7 +72,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Keeps bytes whose digest the caller has checked.
+    /// Stores bytes whose digest the caller has checked.
     pub(super) fn store_blob(&self, digest: &Digest, bytes: &[u8]) -> Result<()> {
         if self.verify_blob(digest).is_ok() {
             return Ok(());
@@ -82,7 +83,7 @@ impl Inner {
     }
 }
 
-/// A blob on its way in: a file in `tmp` and the digest of what is in it.
+/// A blob being written: a file in `tmp` and its running digest.
 pub(super) struct BlobWriter {
     temp: Temp,
     file: File,
@@ -100,7 +101,7 @@ impl BlobWriter {
         Ok(Self { temp, file, context: Context::new(&SHA256), bytes: 0, space })
     }
 
-    /// How many bytes there are.
+    /// Bytes written so far.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -113,7 +114,7 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Takes everything from `source`, at most `max` bytes.
+    /// Copies `source` to its end, failing beyond `max` bytes.
     pub(super) fn copy_from(&mut self, mut source: impl Read, max: u64, what: &str) -> Result<()> {
         let mut buffer = vec![0; COPY_BYTES];
         loop {
@@ -131,7 +132,7 @@ impl BlobWriter {
         }
     }
 
-    /// Forgets everything and starts anew.
+    /// Discards everything written so far.
     pub(super) fn restart(&mut self) -> Result<()> {
         let reset = self.file.set_len(0).and_then(|()| self.file.rewind());
         reset.map_err(|e| ImageError::io("empty", &self.temp.0, e))?;
@@ -140,13 +141,13 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// The digest so far and the file, without keeping it as a blob: for archives, whose entries
-    /// are told apart only at the end.
+    /// Finishes writing without publishing the blob. For archives, whose entries can be identified
+    /// only at the end.
     pub(super) fn stage(self) -> Staged {
         Staged { digest: finish(self.context), bytes: self.bytes, temp: self.temp }
     }
 
-    /// Checks digest and size, syncs, and gives the blob its name.
+    /// Verifies digest and size, syncs, and publishes the blob.
     pub(super) fn commit(
         self,
         inner: &Inner,
@@ -165,8 +166,7 @@ pub(super) struct Staged {
 }
 
 impl Staged {
-    /// Checks digest and size, syncs, and gives the blob its name. Takes the place of one that the
-    /// disk has changed, in one step.
+    /// Verifies digest and size, syncs, and publishes the blob. Atomically replaces a corrupt copy.
     pub(super) fn commit(
         &self,
         inner: &Inner,
@@ -188,7 +188,7 @@ impl Staged {
         Ok(self.digest)
     }
 
-    /// The file's bytes, before or after the commit.
+    /// Opens the file, before or after the commit.
     pub(super) fn open(&self, inner: &Inner) -> Result<File> {
         let path =
             if self.temp.0.is_file() { &self.temp.0 } else { &inner.blob_path(&self.digest) };
@@ -196,7 +196,7 @@ impl Staged {
     }
 }
 
-/// Refuses bytes that are not those which were promised.
+/// Fails unless size and digest match the expected ones.
 pub(super) fn verify(
     what: &str,
     want: Digest,

@@ -1,5 +1,5 @@
-//! Compression and digests of byte streams: what a stream is, is told by its first bytes, never
-//! by what a manifest calls it.
+//! Decompression and hashing of streams. The compression is detected from magic bytes, never from
+//! the manifest's media type.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
@@ -15,7 +15,7 @@ const ZSTD_WINDOW_LOG_MAX: u32 = 25;
 const MAGIC_BYTES: usize = 6;
 const BUFFER_BYTES: usize = 32 * 1024;
 
-/// The plain bytes of a stream that is gzip, zstd or neither.
+/// Decompresses a gzip or zstd stream; passes an uncompressed one through.
 pub(super) fn plain<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::with_capacity(MAGIC_BYTES);
     stream.by_ref().take(MAGIC_BYTES as u64).read_to_end(&mut magic)?;
@@ -42,11 +42,11 @@ pub(super) fn plain<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read +
     Ok(Box::new(whole))
 }
 
-/// The plain bytes of a zstd stream: one frame after the other (RFC 8878).
+/// A zstd decoder that handles concatenated frames (RFC 8878).
 struct Zstd<R> {
     source: R,
     context: DCtx<'static>,
-    /// No frame is begun that has not ended.
+    /// The decoder is at a frame boundary.
     whole: bool,
 }
 
@@ -87,7 +87,7 @@ fn damaged(code: usize) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Digest and count of what was read through it.
+/// A reader that hashes and counts the bytes read through it.
 pub(super) struct Hashing<R> {
     inner: R,
     context: Context,
@@ -99,7 +99,7 @@ impl<R: Read> Hashing<R> {
         Self { inner, context: Context::new(&SHA256), bytes: 0 }
     }
 
-    /// What was read so far.
+    /// The digest and length of the data read.
     pub(super) fn finish(self) -> (Digest, u64) {
         (finish(self.context), self.bytes)
     }
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn each_compression_is_found_by_its_first_bytes() {
+    fn compression_is_detected_from_magic_bytes() {
         let text = b"the quick brown fox".repeat(1_000);
         assert_eq!(read(&text).unwrap(), text);
         assert_eq!(read(&gzip(&text)).unwrap(), text);

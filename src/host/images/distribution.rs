@@ -1,5 +1,4 @@
-//! What a registry says of a name without an image being pulled: what a tag means now, and whether it
-//! takes somebody's credentials.
+//! Registry queries that do not pull an image, such as resolving a tag or checking credentials.
 
 use std::sync::PoisonError;
 use std::sync::atomic::AtomicBool;
@@ -15,25 +14,25 @@ use super::store::ImageStore;
 use crate::model::digest::Digest;
 use crate::model::image_ref::Reference;
 
-/// What a registry says about a reference, for `GET /distribution/{name}/json`.
+/// A resolved reference, for `GET /distribution/{name}/json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Distribution {
-    /// Of the manifest or index.
+    /// Media type of the manifest or index.
     pub media_type: String,
     /// Digest of the manifest or index.
     pub digest: Digest,
-    /// Its bytes.
+    /// Its size in bytes.
     pub size: u64,
-    /// What it runs on.
+    /// The supported platforms.
     pub platforms: Vec<Platform>,
 }
 
-/// For each step of asking what a reference means.
+/// Timeout for each step of resolving a reference.
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ImageStore {
-    /// Asks the registry what a reference means, without pulling it. Tries once and waits for a
-    /// few seconds at most: on a site without a network, the answer is that it cannot be reached.
+    /// Resolves a reference at the registry without pulling it. Makes one attempt with short
+    /// timeouts, so that an offline site fails fast.
     ///
     /// # Errors
     /// The registry cannot be reached or does not have it.
@@ -95,8 +94,7 @@ impl ImageStore {
         }
     }
 
-    /// What is known here of a reference without asking anybody, for sites without a network:
-    /// the digest under which this node pulled it.
+    /// Resolves a reference to the digest this node pulled it with, for offline sites.
     #[must_use]
     pub fn local_distribution(&self, reference: &Reference) -> Option<Distribution> {
         let reference = reference.clone().with_default_tag();
@@ -106,11 +104,11 @@ impl ImageStore {
         let names = state.references(&id).into_iter();
         let own = names.filter(|name| name.name() == reference.name());
         let digest = own.filter_map(|name| name.digest()).next()?;
-        // The index itself is not kept, only the manifest that was chosen from it.
+        // The index is not stored, only the manifest chosen from it.
         let is_index = image.manifest != Some(digest);
         let size = self.inner.blob_path(&digest).metadata().map_or(0, |meta| meta.len());
         let media_type = if is_index { manifest::INDEX_TYPE } else { manifest::MANIFEST_TYPE };
-        // Of those in an index only this one is known: the others are not ruled out.
+        // Only one of an index's platforms is known, so do not exclude the others.
         let platforms = if is_index { Vec::new() } else { vec![image.platform.clone()] };
         Some(Distribution { media_type: media_type.to_owned(), digest, size, platforms })
     }
@@ -121,7 +119,7 @@ impl ImageStore {
         &self.inner.registry.insecure
     }
 
-    /// Keeps credentials for pulls of a repository by [`pull_for_task`](Self::pull_for_task).
+    /// Caches a repository's credentials for [`pull_for_task`](Self::pull_for_task).
     pub fn keep_credentials(&self, reference: &Reference, credentials: Credentials) {
         let mut kept = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
         kept.put(&reference.name(), credentials);
@@ -145,7 +143,7 @@ impl ImageStore {
         self.pull_for(None, reference, credentials.as_ref(), unwanted, &mut |_| {})
     }
 
-    /// Asks a registry whether it takes these credentials, for `POST /auth`.
+    /// Checks credentials against a registry, for `POST /auth`.
     ///
     /// # Errors
     /// The registry cannot be reached or refuses them.

@@ -1,4 +1,4 @@
-//! One blob of a pull: downloaded in as many tries as it takes, each going on where the last stopped.
+//! Downloads one blob, with retries that resume from the last offset.
 
 use std::io::{self, Read};
 use std::time::Instant;
@@ -14,22 +14,22 @@ use super::pace::{Pace, Seen};
 use super::pull::{Progress, Pull, PullEvent};
 use super::store::FetchSlot;
 
-/// Tries of one blob, however much each brings.
+/// Maximum attempts per blob, regardless of progress.
 const BLOB_ATTEMPTS_MAX: u32 = 100;
 
-/// What a try must bring to count as progress.
+/// Bytes that an attempt must receive to count as progress.
 const PROGRESS_BYTES: u64 = 256 * 1024;
 
 impl Pull<'_> {
-    /// Makes the blob be here, going on where a broken connection stopped. One that comes slowly
-    /// gives its slot up.
+    /// Downloads the blob unless it is present, resuming after a broken connection. A slow download
+    /// releases its slot.
     pub(super) fn download(
         &self,
         blob: &Descriptor,
         slot: &mut Option<FetchSlot<'_>>,
     ) -> Result<()> {
         let inner = self.inner;
-        // One that the disk has changed is as good as none.
+        // A corrupt copy counts as missing.
         if inner.verify_blob(&blob.digest).is_ok() {
             return Ok(());
         }
@@ -75,7 +75,7 @@ impl Pull<'_> {
                 writer.restart().map_err(Part::Refused)?;
                 return Err(Part::Restart);
             }
-            // A registry that starts again may be gone for a while: what has come is worth the wait.
+            // The registry may be restarting; the partial download is worth waiting for.
             Err(e @ ImageError::Transport { .. }) if start > 0 => return Err(Part::Broken(e)),
             result => result.map_err(Part::Refused)?,
         };
@@ -119,13 +119,13 @@ impl Pull<'_> {
     }
 }
 
-/// How one try of a download ended.
+/// Why a download attempt failed.
 enum Part {
-    /// May go on from where it stopped.
+    /// The download may be resumed.
     Broken(ImageError),
-    /// No use in trying again.
+    /// A permanent failure.
     Refused(ImageError),
-    /// The registry does not continue: from the start again.
+    /// The registry cannot resume; start from the beginning.
     Restart,
 }
 

@@ -1,4 +1,4 @@
-//! What can go wrong with images, in Docker's words where it has some.
+//! Image errors, with Docker's messages where they exist.
 //!
 //! `Display` leaves the source out; whoever prints walks the chain. [`ImageError::kind`] is what
 //! callers branch on.
@@ -11,48 +11,45 @@ use crate::host::disk::ledger::LedgerError;
 use crate::model::digest::Digest;
 use crate::model::image_ref::BadReference;
 
-/// Result of everything in this module.
 pub type Result<T> = std::result::Result<T, ImageError>;
 
-/// What a caller does about an error.
+/// The error category that callers branch on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
     /// There is no such image, tag or repository (404).
     NotFound,
     /// The image is in use or the name is ambiguous (409).
     Conflict,
-    /// The request, archive or manifest is not legal (400).
+    /// The request, archive or manifest is invalid (400).
     Invalid,
-    /// The registry wants other credentials (Docker answers 404 or 500).
+    /// The registry denied access (Docker responds with 404 or 500).
     Denied,
     /// The disk is full; works again when there is space.
     NoSpace,
-    /// The registry cannot be reached or does not answer as it should; worth another try.
+    /// The registry is unreachable or misbehaving; retryable.
     Unavailable,
     /// A file of the store is damaged.
     Damaged,
-    /// The machine failed in another way.
+    /// Any other host failure.
     Internal,
 }
 
-/// One failed operation.
+/// Error from an image operation.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// Neither a name nor an id of an image here.
+    /// No local image has this name or id.
     #[error("No such image: {name}")]
     NotFound {
-        /// What was asked for.
         name: String,
     },
-    /// An id prefix of several images.
+    /// The id prefix matches several images.
     #[error("image id prefix {prefix} is ambiguous: it matches {matches}")]
     Ambiguous {
-        /// What was asked for.
         prefix: String,
         /// The images it matches.
         matches: String,
     },
-    /// The image is needed by something.
+    /// The image is in use, or the operation must be forced.
     #[error("conflict: {0}")]
     Conflict(String),
     /// The name is not a reference.
@@ -61,16 +58,15 @@ pub enum ImageError {
     /// The registry does not have the tag or digest.
     #[error("manifest for {name} not found: manifest unknown: manifest unknown")]
     ManifestUnknown {
-        /// What was asked for.
         name: String,
     },
-    /// The registry does not have the repository, or does not show it.
+    /// The repository does not exist, or access is denied.
     #[error(
         "pull access denied for {repository}, repository does not exist or may require \
          'skep login': denied: requested access to the resource is denied"
     )]
     Denied {
-        /// The repository as people write it.
+        /// The repository's familiar name.
         repository: String,
     },
     /// The credentials are wrong.
@@ -79,57 +75,51 @@ pub enum ImageError {
         /// The registry.
         host: String,
     },
-    /// An index without a manifest for this machine.
+    /// The index has no manifest for this host's platform.
     #[error("no matching manifest for {platform} in the manifest list entries")]
     NoPlatform {
-        /// This machine.
         platform: String,
     },
-    /// The image of that name is for another platform than the one that was asked for.
+    /// The named image is for a different platform than requested.
     #[error(
         "image with reference {name} was found but its platform ({is}) does not match the specified \
          platform ({asked})"
     )]
     OtherPlatform {
-        /// What was asked for.
         name: String,
-        /// For which platform.
+        /// The requested platform.
         asked: String,
-        /// What it is for.
+        /// The image's platform.
         is: String,
     },
-    /// The registry answered with a status that means nothing here.
+    /// The registry responded with an unexpected status.
     #[error("cannot {doing} {url}: the registry answered {status}{detail}")]
     Status {
         /// The operation.
         doing: &'static str,
-        /// Where.
         url: String,
         /// HTTP status.
         status: u16,
-        /// The registry's own words, if any.
+        /// The registry's error message, if any.
         detail: String,
     },
-    /// No answer, a broken connection, a time-out, a certificate that is not trusted.
+    /// A connection failure, timeout or untrusted certificate.
     #[error("cannot {doing} {url}")]
     Transport {
         /// The operation.
         doing: &'static str,
-        /// Where.
         url: String,
-        /// What the connection said.
         #[source]
         source: Box<ureq::Error>,
     },
-    /// A download that stopped before its end.
+    /// An interrupted download.
     #[error("cannot download {what}: {why}")]
     Download {
         /// The blob.
         what: Digest,
-        /// What happened.
         why: String,
     },
-    /// A document that did not come in its time.
+    /// A document download timed out.
     #[error(
         "cannot {doing} {url}: {got} bytes came in {secs} s, and then it was given up: see to the \
          network between here and the registry, then try again"
@@ -137,57 +127,50 @@ pub enum ImageError {
     Slow {
         /// The operation.
         doing: &'static str,
-        /// Where.
         url: String,
-        /// Bytes that came.
+        /// Bytes received.
         got: usize,
-        /// The limit.
+        /// The timeout.
         secs: u64,
     },
-    /// The bytes are not those that the digest names.
+    /// The content does not match the expected digest.
     #[error("{what} failed verification: it should have digest {want} but has {got}")]
     DigestMismatch {
         /// What was read.
         what: String,
-        /// What the manifest or the reference says.
+        /// The digest from the manifest or reference.
         want: Digest,
-        /// What came.
         got: Digest,
     },
-    /// More or fewer bytes than told.
+    /// The content does not have the expected size.
     #[error("{what} failed verification: it should have {want} bytes but has {got}")]
     SizeMismatch {
         /// What was read.
         what: String,
-        /// What the manifest says.
+        /// The size from the manifest.
         want: u64,
-        /// What came.
         got: u64,
     },
-    /// A manifest, configuration or index that is not legal.
+    /// An invalid manifest, configuration or index.
     #[error("invalid {what}: {why}")]
     Manifest {
         /// Which document.
         what: String,
-        /// What is wrong with it.
         why: String,
     },
-    /// A tar stream that is not legal.
+    /// An invalid tar stream.
     #[error("invalid tar archive{at}: {why}")]
     Archive {
         /// ` at entry "name"`, or nothing.
         at: String,
-        /// What is wrong with it.
         why: String,
     },
-    /// A named limit was hit.
+    /// A limit was exceeded.
     #[error("{what} exceeds the limit of {limit} {unit}")]
     Limit {
         /// What is too large.
         what: String,
-        /// The limit.
         limit: u64,
-        /// Its unit.
         unit: &'static str,
     },
     /// The disk is full, or would be.
@@ -195,7 +178,6 @@ pub enum ImageError {
     NoSpace {
         /// The operation.
         doing: &'static str,
-        /// The file.
         path: PathBuf,
     },
     /// A system call failed.
@@ -203,30 +185,25 @@ pub enum ImageError {
     Io {
         /// The operation.
         doing: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What the kernel said.
         #[source]
         source: io::Error,
     },
-    /// Reading the stream that the caller gave failed.
+    /// Reading the caller's input stream failed.
     #[error("cannot read {what}")]
     Input {
         /// Which stream.
         what: String,
-        /// What reading it said.
         #[source]
         source: io::Error,
     },
-    /// A file of the store has torn or flipped bytes and no good copy.
+    /// A store file is corrupt and has no good copy.
     #[error("{path} is damaged: {why}", path = path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// What shows it.
         why: String,
     },
-    /// A state file is of another release, or a value does not fit into one.
+    /// A state file is from another release, or a value cannot be encoded.
     #[error(transparent)]
     State(LedgerError),
 }
@@ -251,7 +228,7 @@ impl ImageError {
         Self::Io { doing, path: path.to_owned(), source }
     }
 
-    /// What is wrong with a state file that could not be read, whose name the reader tells.
+    /// Describes a state file's corruption; the caller reports the path.
     pub(super) fn damage(&self) -> String {
         match self {
             Self::Damaged { why, .. } => why.clone(),
@@ -259,12 +236,12 @@ impl ImageError {
         }
     }
 
-    /// Wraps an illegal document.
+    /// Creates an invalid-document error.
     pub(super) fn manifest(what: impl Into<String>, why: impl ToString) -> Self {
         Self::Manifest { what: what.into(), why: why.to_string() }
     }
 
-    /// Wraps an illegal tar stream.
+    /// Creates an invalid-archive error.
     pub(super) fn archive(path: &[u8], why: impl ToString) -> Self {
         let at = if path.is_empty() {
             String::new()
@@ -274,7 +251,7 @@ impl ImageError {
         Self::Archive { at, why: why.to_string() }
     }
 
-    /// What a caller does about it.
+    /// The error's category.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -1,8 +1,8 @@
-//! The one owner of garbage: removes images, and then the blobs and layers that nothing needs.
+//! Image removal, and garbage collection of unreferenced blobs and layers.
 //!
-//! What is needed: everything a record names, and what is pinned. Which images are in use is
-//! asked for under the lock and after the leases were looked at: whoever creates a container
-//! takes a lease, writes its folder, drops the lease, and so is seen one way or the other.
+//! Everything that a record references or that is pinned is retained. The images in use are queried
+//! under the lock, after the leases are read. Container creation takes a lease, writes its
+//! directory and then drops the lease, so one of the two checks always sees it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,10 +19,10 @@ use crate::model::image_ref::Reference;
 /// Images that containers need, each with the id of one such container.
 pub type InUse = BTreeMap<Digest, String>;
 
-/// One step of a removal, in Docker's words.
+/// One step of a removal, as Docker reports it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Removed {
-    /// A name was taken away: `Untagged: nginx:alpine`.
+    /// A name was removed: `Untagged: nginx:alpine`.
     Untagged(String),
     /// An image or a layer was deleted: `Deleted: sha256:…`.
     Deleted(Digest),
@@ -42,11 +42,11 @@ impl std::fmt::Display for Removed {
 pub struct PruneReport {
     /// The steps in order.
     pub removed: Vec<Removed>,
-    /// Bytes of blobs and layers that are gone.
+    /// Bytes reclaimed from blobs and layers.
     pub bytes: u64,
 }
 
-/// What nothing needs any more, moved to `tmp`; deleted on drop, outside the lock.
+/// Unreferenced data, moved to `tmp` and deleted on drop, outside the lock.
 #[derive(Default)]
 struct Orphans {
     trash: Vec<Temp>,
@@ -81,8 +81,8 @@ impl ImageStore {
         Ok(removed)
     }
 
-    /// Removes every image that nothing needs: those without a tag, or with `all` also tagged
-    /// ones. `keep` may spare further images (Docker's filters).
+    /// Removes unused untagged images, or with `all` tagged ones too. `keep` may exempt further
+    /// images (Docker's filters).
     ///
     /// # Errors
     /// Something cannot be removed; what was removed before stays removed.
@@ -143,7 +143,7 @@ impl Inner {
         if !is_last {
             let same_name = |other: &&Reference| other.name() == reference.name();
             let mut gone = vec![reference.clone()];
-            // With the last tag of a repository go its digests.
+            // Removing a repository's last tag also removes its digest references.
             if !others.iter().filter(same_name).any(|other| other.tag().is_some()) {
                 gone.extend(others.iter().filter(same_name).cloned());
             }
@@ -191,7 +191,7 @@ impl Inner {
         Ok(removed)
     }
 
-    /// Who needs the image, in words.
+    /// Describes what is using the image, for error messages.
     fn user_of(&self, state: &State, id: Digest, in_use: &dyn Fn() -> InUse) -> Option<String> {
         let leased = state.leases.contains_key(&id) || state.pins.contains_key(&id);
         let container = in_use().remove(&id).map(|container| {
@@ -231,8 +231,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes blobs and layers that nothing needs: after a pull or load that failed, and at the
-    /// start.
+    /// Removes unreferenced blobs and layers. Runs at startup and after a failed pull or load.
     pub(super) fn collect_orphans(&self) -> Result<()> {
         let state = self.lock();
         let orphans = self.take_orphans(&state);
@@ -240,7 +239,8 @@ impl Inner {
         orphans.map(drop)
     }
 
-    /// Moves what nothing needs to `tmp`. The caller holds the lock and drops the result later.
+    /// Moves unreferenced data to `tmp`. The caller holds the lock and drops the result after
+    /// releasing it.
     fn take_orphans(&self, state: &State) -> Result<Orphans> {
         let mut needed: BTreeSet<Digest> = state.pins.keys().copied().collect();
         state.images.values().for_each(|image| needed.extend(digests_of(image)));
@@ -277,7 +277,7 @@ impl Inner {
     }
 }
 
-/// Everything on disk that an image is made of.
+/// The digests of all of an image's data on disk.
 fn digests_of(image: &Arc<StoredImage>) -> impl Iterator<Item = Digest> + '_ {
     let layers = image.layers.iter().flat_map(|layer| [Some(layer.diff_id), layer.blob]);
     layers.chain([Some(image.id), image.manifest]).flatten()

@@ -1,8 +1,8 @@
-//! The image `skep/hello`: this very program as the only file of the only layer, so that a first
+//! The built-in image `skep/hello`: a single layer that contains only this binary, so that a first
 //! service needs neither registry nor network.
 //!
-//! Made when it is first asked for, and again when the program has changed. Other versions of it
-//! become dangling images that prune removes. Never pinned by a digest: each node packs its own.
+//! Built on first use, and again when the binary changes. Older versions become dangling images
+//! that prune removes. It is never pinned by digest, because each node builds its own.
 
 use std::fs::File;
 use std::io::{Cursor, Read};
@@ -21,14 +21,14 @@ use crate::base::time::Wall;
 use crate::model::digest::Digest;
 use crate::model::image_ref::HELLO_NAME;
 
-/// What `hello` was packed of, by this process.
+/// The image that this process last built, and its source binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
     binary: Binary,
     id: Digest,
 }
 
-/// Tells one version of the program from another.
+/// File metadata that identifies a version of the binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Binary {
     device: u64,
@@ -40,7 +40,7 @@ struct Binary {
 const BLOCK: u64 = 512;
 
 impl ImageStore {
-    /// Makes the image of the running program be here.
+    /// Builds the image from the running binary, if needed.
     ///
     /// # Errors
     /// The program cannot be read, or the disk is full.
@@ -48,7 +48,7 @@ impl ImageStore {
         self.ensure_hello_of(Path::new("/proc/self/exe"))
     }
 
-    /// Makes the image of the program at `path` be here.
+    /// Builds the image from the binary at `path`, if needed.
     ///
     /// # Errors
     /// The program cannot be read, or the disk is full.
@@ -63,7 +63,7 @@ impl ImageStore {
             bytes: meta.len(),
             mtime: meta.mtime(),
         };
-        // Held while it is packed, so that two first services do not pack it twice.
+        // Held during the build, so that concurrent callers do not build twice.
         let mut known = inner.hello.lock().unwrap_or_else(PoisonError::into_inner);
         let name = format!("{HELLO_NAME}:latest");
         if let Some(hello) = known.filter(|hello| hello.binary == binary) {
@@ -73,7 +73,7 @@ impl ImageStore {
                 return Ok(record);
             }
         }
-        // The digest first, so that a layer that is here already is not written again.
+        // Hash first, so that an existing layer is not written again.
         let mut hashing = Hashing::new(layer_of(file, binary.bytes));
         std::io::copy(&mut hashing, &mut std::io::sink()).map_err(io)?;
         let (diff_id, _) = hashing.finish();
@@ -132,8 +132,8 @@ impl ImageStore {
 /// A tar stream with the program as `/skep`.
 fn layer_of(file: File, bytes: u64) -> impl Read {
     let padding = bytes.next_multiple_of(BLOCK) - bytes + 2 * BLOCK;
-    // A program that is replaced while it is read ends early: the zeros keep the archive's
-    // length, and the digest tells.
+    // If the binary is replaced and the read ends early, zeros preserve the archive's length and
+    // the digest check catches it.
     let content = file.chain(std::io::repeat(0)).take(bytes);
     Cursor::new(header(bytes)).chain(content).chain(std::io::repeat(0).take(padding))
 }

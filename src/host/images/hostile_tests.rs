@@ -1,4 +1,4 @@
-//! Archives that would fill the memory, small ones: what they exceed is told by name.
+//! Tests that archives designed to exhaust memory are rejected with the name of the limit.
 
 use std::path::PathBuf;
 
@@ -38,7 +38,7 @@ fn directories_of_a_layer_take_bounded_memory() {
     let limits =
         Limits { directories_bytes_max: 1_000, disk_reserve_bytes: 0, ..Limits::default() };
     let root = folder("directories");
-    // The same one however often, and by whatever name, is one.
+    // A repeated directory counts once, however it is spelled.
     let again: Vec<u8> = (0..100).flat_map(|n| entry(["a/", "./a"][n % 2], b'5', b"")).collect();
     unpack(&again[..], &root, &limits).unwrap();
     let many: Vec<u8> = (0..11).flat_map(|n| entry(&format!("d{n}/"), b'5', b"")).collect();

@@ -1,4 +1,5 @@
-//! Unpacked layers: made in `tmp`, synced, renamed. A layer that has its name is whole.
+//! Unpacked layers. Each is built in `tmp`, synced and renamed, so a published layer is always
+//! complete.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,7 +17,7 @@ use crate::host::failpoint::{self, Point};
 use crate::model::digest::Digest;
 
 impl Inner {
-    /// What is known of an unpacked layer; none when it is not here.
+    /// An unpacked layer's metadata; `None` if the layer is absent.
     pub(super) fn layer(&self, diff_id: &Digest) -> Result<Option<StoredLayer>> {
         let fs_path = self.layer_fs(diff_id);
         if !fs_path.is_dir() {
@@ -29,7 +30,7 @@ impl Inner {
             Ok(None) => "it is missing".to_owned(),
             Err(e) => e.damage(),
         };
-        // The directory is whole (it has its name); only the note beside it has to be made again.
+        // A published directory is complete; only its metadata file must be rebuilt.
         warn!("{} is damaged ({why}): made again", path.display());
         let bytes = measure(&fs_path).map_err(|e| ImageError::io("measure", &fs_path, e))?;
         let layer = StoredLayer { diff_id: *diff_id, bytes };
@@ -37,8 +38,8 @@ impl Inner {
         Ok(Some(layer))
     }
 
-    /// Unpacks a layer that is not here, by the thread that has claimed it. `want` is what the
-    /// configuration says it is.
+    /// Unpacks an absent layer. The caller must hold its claim. `want` is the diff id from the
+    /// image configuration.
     pub(super) fn make_layer(&self, want: Digest, source: impl Read) -> Result<StoredLayer> {
         let temp = self.temp("layer");
         let fs_path = temp.0.join("fs");
@@ -56,7 +57,7 @@ impl Inner {
         let sync = || -> io::Result<()> { Ok(syncfs(File::open(&temp.0)?)?) };
         sync().map_err(|e| ImageError::io("sync", &temp.0, e))?;
         failpoint::hit(Point::ImageSynced);
-        // What is left of a layer whose files are gone would be in the way of the new one's name.
+        // Leftovers of a layer whose files are gone would block the rename.
         let path = self.root.join("layers").join(diff_id.hex());
         let remains = self.temp("remains");
         let moved = ignore_missing(fs::rename(&path, &remains.0));
@@ -81,9 +82,9 @@ impl Inner {
     }
 }
 
-/// Layers top first, each once: overlayfs refuses a directory that is named twice. Of a layer that
-/// an image repeats the topmost counts. It has every file and hides everything that the lower ones
-/// have and hide, and is above whatever is between them: without those the merged view is the same.
+/// Layers from top to bottom, deduplicated, because overlayfs rejects a repeated directory. Keeping
+/// the topmost occurrence gives the same merged view: it has the same files and whiteouts as the
+/// lower ones, and overrides everything between them.
 pub(super) fn top_first(layers: &[LayerRecord]) -> Vec<&LayerRecord> {
     let mut seen = BTreeSet::new();
     layers.iter().rev().filter(|layer| seen.insert(layer.diff_id)).collect()

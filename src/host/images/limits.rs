@@ -1,4 +1,4 @@
-//! The named limits of everything that comes from outside, and the guard over the disk's space.
+//! Size limits for untrusted image input, and a free disk space guard.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -49,7 +49,8 @@ impl Default for Limits {
     }
 }
 
-/// An unpacked layer's bytes; ends with [`ImageError::Limit`] inside the I/O error when more comes than is allowed.
+/// A reader for an unpacked layer. Beyond the limit, it fails with an I/O error that wraps
+/// [`ImageError::Limit`].
 pub(super) struct Limited<R> {
     inner: R,
     left: u64,
@@ -77,13 +78,13 @@ impl<R: Read> Read for Limited<R> {
     }
 }
 
-/// How many bytes are written between two looks at the free space.
+/// Bytes written between free space checks.
 const CHECK_EVERY_BYTES: u64 = 8 * MIB;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Refuses writes that would take the disk's reserve.
+/// Rejects writes that would use the reserved disk space.
 #[derive(Debug)]
 pub(super) struct SpaceGuard {
     directory: PathBuf,
@@ -92,7 +93,7 @@ pub(super) struct SpaceGuard {
 }
 
 impl SpaceGuard {
-    /// Looks once at once, so that a full disk is told before the first byte.
+    /// Checks immediately, so that a full disk is reported before the first write.
     pub(super) fn new(directory: &Path, reserve: u64) -> Result<Self> {
         let mut guard = Self { directory: directory.to_owned(), reserve, until_check: 0 };
         guard.take(0)?;

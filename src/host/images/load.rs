@@ -1,8 +1,8 @@
 //! Loads images from an archive: what `docker save` writes, or an OCI layout in a tar; plain,
 //! gzip or zstd. The stream is read once, from a file or a socket.
 //!
-//! An archive names its files in any order, so every file goes to `tmp` first, its digest taken
-//! on the way; what the manifests then name becomes blobs and layers, the rest is dropped.
+//! Archive entries come in any order, so every file is first staged in `tmp` and hashed. The files
+//! that the manifests reference become blobs and layers; the rest are dropped.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -21,7 +21,7 @@ use super::unpack::PATH_BYTES_MAX;
 use crate::model::digest::Digest;
 use crate::model::image_ref::Reference;
 
-/// What one line of the answer says.
+/// One line of the load response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoadedName {
     /// `Loaded image: nginx:alpine`.
@@ -39,10 +39,10 @@ impl std::fmt::Display for LoadedName {
     }
 }
 
-/// How many symbolic links one file of an archive may be behind; `docker save` makes one.
+/// Maximum links followed to resolve an archive file; `docker save` uses one.
 const LINKS_MAX: usize = 8;
 
-/// Bytes of the names of all files of an archive and of what its links name.
+/// Maximum total bytes of an archive's file names and link targets.
 const NAMES_BYTES_MAX: usize = 16 << 20;
 
 const ANNOTATION_NAME: &str = "io.containerd.image.name";
@@ -73,8 +73,8 @@ enum Wanted {
 /// An image of an archive before it is in the store.
 struct Found {
     manifest: Manifest,
-    /// As it came, or made here for `docker save`'s form, which has none: other nodes and the
-    /// recovery of a damaged record want one.
+    /// The original manifest, or a generated one for the `docker save` format, which has none.
+    /// Other nodes and the recovery of a damaged record need it.
     manifest_bytes: Vec<u8>,
     config_bytes: Vec<u8>,
     /// Where each layer is in the archive, lowest first.
@@ -86,8 +86,8 @@ impl ImageStore {
     /// Loads every image of the archive that `source` holds.
     ///
     /// # Errors
-    /// The archive is not legal, lies about sizes, digests or paths, or exceeds a limit; nothing
-    /// of it is left then.
+    /// The archive is invalid, has wrong sizes, digests or paths, or exceeds a limit. Its data is
+    /// then removed.
     pub fn load(
         &self,
         source: impl Read,
@@ -123,8 +123,8 @@ impl Inner {
                 unit: "images",
             });
         }
-        // All of them are made before the first gets its name. The documents of one are in memory
-        // at a time, so they are read twice.
+        // Unpack all images before tagging any. Only one image's documents are in memory at a time,
+        // so they are read twice.
         let mut pins = self.pin([]);
         for one in &wanted {
             self.make_layers(&archive, &self.found(&archive, one)?, &mut pins, progress)?;
@@ -215,7 +215,7 @@ impl Inner {
         };
         let mut config = descriptor(&one.config)?;
         manifest::CONFIG_TYPE.clone_into(&mut config.media_type);
-        // Docker names the file after its digest; a name that says another digest is a lie.
+        // Docker names the file after its digest, so the two must match.
         let stem = one.config.strip_suffix(".json").unwrap_or(&one.config);
         let stem = stem.rsplit('/').next().unwrap_or_default();
         if let Some(want) = Digest::from_hex(stem)
@@ -243,7 +243,7 @@ impl Inner {
         })
     }
 
-    /// What a layer is called in a manifest.
+    /// Detects a layer's media type.
     fn media_type(&self, staged: &Staged) -> Result<&'static str> {
         let mut magic = Vec::new();
         staged.open(self)?.take(4).read_to_end(&mut magic).map_err(read_failed)?;
@@ -254,7 +254,7 @@ impl Inner {
         })
     }
 
-    /// The images that `index.json` names, for this machine.
+    /// The images in `index.json`, for this host's platform.
     fn oci_images(&self, archive: &Archive) -> Result<Vec<Wanted>> {
         let bytes = self.document(archive, "index.json")?;
         let Document::Index(index) = manifest::read_document(&bytes, "index.json", self.limits())?
@@ -301,7 +301,7 @@ impl Inner {
         }
     }
 
-    /// Makes blobs and layers of an image be here, pinned.
+    /// Stores and pins an image's blobs and layers.
     fn make_layers(
         self: &Arc<Self>,
         archive: &Archive,
@@ -362,7 +362,7 @@ impl Inner {
         Ok(())
     }
 
-    /// A small file of the archive.
+    /// Reads a small file from the archive.
     fn document(&self, archive: &Archive, name: &str) -> Result<Vec<u8>> {
         let staged = archive.file(name)?;
         let max = self.limits().document_bytes_max;
@@ -396,7 +396,7 @@ impl Archive {
         self.file(name).is_ok()
     }
 
-    /// A file by its name, through the archive's own links.
+    /// Looks up a file by name, following the archive's links.
     fn file(&self, name: &str) -> Result<&Staged> {
         let mut at = clean(name.as_bytes())?;
         for _ in 0..LINKS_MAX {
@@ -410,8 +410,8 @@ impl Archive {
     }
 }
 
-/// A name in the archive without `.` and empty parts; `..`, odd bytes and what could be no file's
-/// name are refused.
+/// Normalizes an archive path by dropping `.` and empty components. Rejects `..`, invalid UTF-8 and
+/// overlong paths.
 fn clean(path: &[u8]) -> Result<String> {
     if path.len() > PATH_BYTES_MAX {
         return Err(ImageError::archive(&path[..64], "its name is too long"));
@@ -447,7 +447,7 @@ fn blob_name(digest: &Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
-/// The name a layout gives an image; a bare tag is none.
+/// The image name from an OCI layout's annotations. A bare tag does not count.
 fn name_of(descriptor: &Descriptor) -> Option<Reference> {
     let annotation = |key: &str| descriptor.annotations.get(key);
     let name = annotation(ANNOTATION_NAME)
@@ -460,7 +460,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_in_archives_stay_inside() {
+    fn paths_cannot_escape_the_archive() {
         assert_eq!(clean(b"./a//b/./c").unwrap(), "a/b/c");
         assert_eq!(clean(b"/a").unwrap(), "a");
         assert!(clean(b"a/../../b").is_err());

@@ -1,6 +1,6 @@
-//! Manifests, indexes and image configurations: Docker schema 2 and OCI, read alike.
+//! Parses manifests, indexes and image configurations in Docker schema 2 and OCI formats.
 //!
-//! What a document is, is told by its fields; one that could be read in two ways is refused.
+//! A document's type is determined from its fields; ambiguous documents are rejected.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +13,16 @@ use super::platform::Platform;
 use super::record::{Healthcheck, ImageConfig};
 use crate::model::digest::Digest;
 
-/// Everything a registry is told to be understood, for the `Accept` header.
+/// The `Accept` header for manifest requests.
 pub(super) const ACCEPT: &str = "application/vnd.docker.distribution.manifest.v2+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json";
 
-/// OCI's name of an image configuration.
+/// The OCI media type of an image configuration.
 pub(super) const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 
-/// What a configuration may be called. The last four are on old images, and Docker takes them, too.
+/// Accepted configuration media types. The last four occur in old images, and Docker accepts them
+/// too.
 const CONFIG_TYPES: &[&str] = &[
     "application/vnd.docker.container.image.v1+json",
     CONFIG_TYPE,
@@ -31,13 +32,13 @@ const CONFIG_TYPES: &[&str] = &[
     "",
 ];
 
-/// OCI's name of a manifest.
+/// The OCI media type of a manifest.
 pub(super) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// OCI's name of an index.
+/// The OCI media type of an index.
 pub(super) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 
-/// A blob that a document names.
+/// A reference to a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Descriptor {
     pub(super) media_type: String,
@@ -48,7 +49,7 @@ pub(super) struct Descriptor {
 }
 
 impl Manifest {
-    /// An OCI manifest that says the same.
+    /// Serializes this as an OCI manifest.
     pub(super) fn to_json(&self) -> Vec<u8> {
         let one = |d: &Descriptor| json!({ "mediaType": d.media_type, "digest": d.digest.to_string(), "size": d.size });
         let layers: Vec<_> = self.layers.iter().map(one).collect();
@@ -62,7 +63,7 @@ impl Manifest {
     }
 }
 
-/// What the bytes of a manifest turned out to be.
+/// A parsed manifest or index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Document {
     /// Several images for different platforms.
@@ -78,7 +79,7 @@ pub(super) struct Manifest {
     pub(super) layers: Vec<Descriptor>,
 }
 
-/// What a configuration says.
+/// A parsed image configuration.
 #[derive(Clone, Debug)]
 pub(super) struct Configuration {
     pub(super) platform: Platform,
@@ -210,7 +211,7 @@ fn is_index_type(media_type: &str) -> bool {
 pub(super) fn choose<'a>(index: &'a [Descriptor], host: &Platform) -> Result<&'a Descriptor> {
     let rank = |d: &Descriptor| match &d.platform {
         Some(platform) => host.rank(platform),
-        // Some writers make an index of one image and name no platform.
+        // Some tools write a single-image index without a platform.
         None => (index.len() == 1).then_some(0),
     };
     let ranked = index.iter().filter_map(|d| Some((rank(d)?, d)));
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn manifests_and_indexes_are_told_apart() {
+    fn manifests_and_indexes_are_distinguished() {
         let image = r#"{"schemaVersion":2,"config":{"digest":"sha256:HEX","size":3},
             "layers":[{"digest":"sha256:HEX","size":9}]}"#;
         let Document::Image(manifest) = read(image).unwrap() else { panic!("an image") };
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn old_images_call_their_configuration_what_they_like() {
+    fn legacy_config_media_types_are_accepted() {
         for kind in CONFIG_TYPES {
             let text = format!(
                 r#"{{"schemaVersion":2,"config":{{"mediaType":"{kind}","digest":"sha256:HEX",
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_read_in_two_ways_is_refused() {
+    fn ambiguous_and_invalid_documents_are_rejected() {
         for (text, want) in [
             (r#"{"schemaVersion":1,"manifests":[]}"#, "schema version 2"),
             (r#"{"schemaVersion":2}"#, "neither"),

@@ -1,4 +1,4 @@
-//! Each limit at its edge.
+//! Boundary tests for the gossip message limits.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn id(node: &str, generation: u64) -> ChitchatId {
     ChitchatId::new(node, generation, ([10, 0, 0, 1], 7946).into())
 }
 
-/// What the member `me` knows, with the values of others put in.
+/// The state of member `me`, preloaded with other members' values.
 fn chitchat(others: &[(ChitchatId, Vec<(String, String)>)]) -> Chitchat {
     let config = ChitchatConfig {
         chitchat_id: id("me", 5),
@@ -49,7 +49,7 @@ fn known(id: ChitchatId) -> Known {
     Known { id, heartbeat: 4, last_gc: 0, max_version: 1 }
 }
 
-/// The ids of a digest that are left.
+/// The digest ids that pass the filter.
 fn kept(chitchat: &Chitchat, nodes: &Nodes, ids: Vec<ChitchatId>) -> Vec<ChitchatId> {
     let digest: Vec<Known> = ids.into_iter().map(known).collect();
     let count = digest.len();
@@ -63,7 +63,7 @@ fn value(key: &str, len: usize, version: u64) -> Value {
     Value { key: key.into(), value: "x".repeat(len), version, status: 0 }
 }
 
-/// How many values of one section are left; `None` if the section is not.
+/// How many of a section's values pass the filter; `None` if the section is dropped.
 fn fit(chitchat: &Chitchat, id: ChitchatId, values: Vec<Value>) -> Option<usize> {
     let count = values.len();
     let delta = vec![Section { id, last_gc: 0, from: 0, what: News::Values(values) }];
@@ -76,7 +76,7 @@ fn fit(chitchat: &Chitchat, id: ChitchatId, values: Vec<Value>) -> Option<usize>
 }
 
 #[test]
-fn who_may_be_spoken_of() {
+fn invalid_and_unadmitted_ids_are_dropped() {
     let me = chitchat(&[]);
     let at = |address: &str| ChitchatId::new("a", 1, address.parse().unwrap());
     let good = vec![id("a", 1), id("A9", 1), id(&"x".repeat(32), 1), at("[::1]:1"), id("me", 5)];
@@ -95,7 +95,7 @@ fn who_may_be_spoken_of() {
 }
 
 #[test]
-fn starts_are_counted_for_a_node_and_in_all() {
+fn generations_are_limited_per_node_and_in_total() {
     let there: Vec<_> = (0..30).map(|start| (id("a", start), vec![])).collect();
     let me = chitchat(&there);
     let new: Vec<_> = (25..40).map(|start| id("a", start)).collect();
@@ -107,14 +107,14 @@ fn starts_are_counted_for_a_node_and_in_all() {
     let there: Vec<_> = (0..500).map(|node| (id(&format!("n{node}"), 1), vec![])).collect();
     let me = chitchat(&there);
     let new: Vec<_> = (490..600).map(|node| id(&format!("n{node}"), 1)).collect();
-    // 500 and this one are there: 11 more.
+    // 501 ids exist, including our own, so 11 more fit.
     assert_eq!(kept(&me, &Nodes::All, new).len(), 10 + 11);
     let again = vec![id("n7", 1); 2 * IDS_MAX];
     assert_eq!(kept(&me, &Nodes::All, again).len(), IDS_MAX);
 }
 
 #[test]
-fn only_others_have_news_for_this_member() {
+fn deltas_about_this_node_are_dropped() {
     let me = chitchat(&[]);
     let one = || vec![value("k", 1, 1)];
     assert_eq!(fit(&me, id("a", 1), one()), Some(1));
@@ -124,7 +124,7 @@ fn only_others_have_news_for_this_member() {
 }
 
 #[test]
-fn values_are_cut_at_the_first_that_goes_beyond_a_limit() {
+fn values_are_truncated_at_the_first_over_limit() {
     let me = chitchat(&[(id("a", 1), vec![("old".to_owned(), "x".repeat(60_000))])]);
     let at_edge = vec![value("k", VALUE_BYTES_MAX, 1), value("l", VALUE_BYTES_MAX + 1, 2)];
     assert_eq!(fit(&me, id("b", 1), at_edge), Some(1));
@@ -136,7 +136,7 @@ fn values_are_cut_at_the_first_that_goes_beyond_a_limit() {
     assert_eq!(fit(&me, id("b", 1), values), None);
     let many = (1..200).map(|version| value(&format!("k{version}"), 1, version)).collect();
     assert_eq!(fit(&me, id("b", 1), many), Some(KEYS_OF_START_MAX));
-    // What is there counts, what takes its place does not count twice.
+    // Existing values count; a replacement is not counted twice.
     let room = BYTES_OF_START_MAX - 60_003 - 1;
     assert_eq!(fit(&me, id("a", 1), vec![value("k", room, 2)]), Some(1));
     assert_eq!(fit(&me, id("a", 1), vec![value("k", room + 1, 2)]), None);
@@ -145,12 +145,12 @@ fn values_are_cut_at_the_first_that_goes_beyond_a_limit() {
 }
 
 #[test]
-fn the_state_of_all_has_a_limit() {
+fn total_state_size_is_limited() {
     let big = || vec![("k".to_owned(), "x".repeat(65_535))];
     let there: Vec<_> = (0..63).map(|node| (id(&format!("n{node}"), 1), big())).collect();
     let me = chitchat(&there);
     let values = (1..9).map(|version| value(&format!("k{version}"), 10_000, version)).collect();
-    // 65,536 bytes are left in all, and 65,536 of one start.
+    // 65,536 bytes remain, both in total and for one generation.
     assert_eq!(fit(&me, id("b", 1), values), Some(6));
     let values = |node: &str| Section {
         id: id(node, 1),
@@ -165,16 +165,16 @@ fn the_state_of_all_has_a_limit() {
 }
 
 #[test]
-fn who_is_seen_to_go_on_is_told() {
+fn first_heartbeat_is_not_reported() {
     let me = chitchat(&[(id("a", 1), vec![])]);
     let digest = vec![known(id("a", 1)), known(id("new", 1)), known(id("me", 5))];
     let message = Message::SynAck { digest, delta: Vec::new() };
-    // Its heart was never heard before: that is no beat.
+    // The first heartbeat seen does not count as progress.
     assert_eq!(check(&me, &Nodes::All, message).beating, []);
 }
 
 #[test]
-fn one_of_whom_others_know_more_than_it_said_is_told() {
+fn detects_newer_state_for_own_generation() {
     let me = chitchat(&[]);
     let disowned = |node: ChitchatId, heartbeat, max_version| {
         let digest = vec![Known { heartbeat, max_version, ..known(node) }];

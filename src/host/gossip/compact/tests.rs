@@ -1,4 +1,4 @@
-//! There and back, short and full; and noise.
+//! Round-trip and random-input tests for the compact encoding.
 
 use super::*;
 use crate::base::rng::Rng;
@@ -55,7 +55,7 @@ fn read_alone(bytes: &[u8]) -> Option<Read> {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn messages_round_trip() {
     for message in messages() {
         let read = read_alone(&full_message(&message)).unwrap();
         assert_eq!(read.message, message);
@@ -68,9 +68,9 @@ fn what_is_written_is_read() {
     assert_eq!(write(&Message::Ack { delta: vec![] }, &Named::new()), None);
 }
 
-/// The form is frozen: another release must read it.
+/// The format is frozen, because other releases must read it.
 #[test]
-fn the_bytes_on_the_wire() {
+fn wire_format_is_stable() {
     let tags = said(&[known(id("a", 2))]);
     let hex = |message| {
         let bytes = write(&message, &tags).unwrap();
@@ -84,7 +84,7 @@ fn the_bytes_on_the_wire() {
 }
 
 #[test]
-fn who_is_known_is_named_short() {
+fn known_nodes_are_encoded_as_tags() {
     let ids: Vec<_> = (0..20).map(|node| id(&format!("{node:025}"), 7)).collect();
     let entry = |id: &ChitchatId| Known { max_version: 9, ..known(id.clone()) };
     let digest: Vec<_> = ids.iter().map(entry).collect();
@@ -95,14 +95,14 @@ fn who_is_known_is_named_short() {
     let short = write(&message, &tags).unwrap();
     assert!(short.len() < 20 * 9 + 20 && full_message(&message).len() > 20 * 38);
     assert_eq!(read(&short, "swarm", ids.iter()).unwrap().message, message);
-    // Who is not known is left out, and known to be named.
+    // Unknown tags are dropped from the message but kept in `named`.
     let Read { message, named } = read(&short, "swarm", ids[..3].iter()).unwrap();
     let Message::SynAck { digest, delta } = message else { panic!() };
     assert_eq!((digest.len(), delta.len(), named), (3, 0, Some(tags)));
 }
 
 #[test]
-fn an_answer_is_left_out_only_where_it_tells_nothing() {
+fn syn_ack_is_skipped_only_when_redundant() {
     let entry = |node: u8| Known { max_version: 9, ..known(id(&node.to_string(), 7)) };
     let digest = |count| (0..count).map(entry).collect::<Vec<_>>();
     let answer = |digest: &[Known]| Message::SynAck { digest: digest.to_vec(), delta: vec![] };
@@ -128,7 +128,7 @@ fn an_answer_is_left_out_only_where_it_tells_nothing() {
 }
 
 #[test]
-fn what_chitchat_would_not_survive_is_refused() {
+fn rejects_deltas_that_would_crash_chitchat() {
     let first = |id| full_message(&Message::Ack { delta: vec![section(id, News::Values(vec![]))] });
     let refused = |operations: &[&[u8]]| {
         read_alone(&[&first(id("a", 1))[..], &operations.concat()].concat()).is_none()
@@ -140,7 +140,7 @@ fn what_chitchat_would_not_survive_is_refused() {
     assert!(refused(&[&[2, 9], five]) && refused(&[&[2, 9], &[2, 9]]) && refused(&[&[2, 0]]));
     assert!(refused(&[&first(id("a", 1))[1..]]) && refused(&[&[3]]));
     assert!(refused(&[&[1, 1, b'k', 0, 5, 3]]) && refused(&[&[1, 1, 0xff, 0, 5, 0]]));
-    // Something of nobody is read, and has the same rules.
+    // Sections with an unknown tag are parsed under the same rules.
     let nobody: &[u8] = &[0, 0, 1, 2, 3, 4, 0, 0];
     assert!(!refused(&[nobody, five, nobody, six, other, five]) && refused(&[nobody, six, five]));
     let message = [&first(id("a", 1))[..], nobody, five].concat();
@@ -149,7 +149,7 @@ fn what_chitchat_would_not_survive_is_refused() {
 }
 
 #[test]
-fn nothing_is_read_beyond_what_is_there() {
+fn truncated_and_random_input_is_safe() {
     let mut rng = Rng::new(3);
     let below = |rng: &mut Rng, len: usize| usize::try_from(rng.below(len as u64)).unwrap();
     let tags = said(&[known(id("a", 1))]);
@@ -157,7 +157,7 @@ fn nothing_is_read_beyond_what_is_there() {
         let bytes = write(&message, &tags).unwrap();
         let ids = [id("a", 1)];
         for len in 0..bytes.len() {
-            // A delta may end behind each operation; a digest is whole or nothing.
+            // A delta may end after any operation; a digest must be complete.
             let shorter = read(&bytes[..len], "swarm", ids.iter());
             assert!(shorter.is_none_or(|read| read.message != message));
         }
@@ -167,7 +167,7 @@ fn nothing_is_read_beyond_what_is_there() {
                 let at = below(&mut rng, bytes.len());
                 bytes[at] = u8::try_from(rng.below(256)).unwrap();
             }
-            // Whatever is read is written in a form that is read again, by chitchat too.
+            // Anything decoded must round-trip, also in chitchat's format.
             if let Some(Read { message, .. }) = read(&bytes, "swarm", ids.iter()) {
                 let Some(again) = write(&message, &Named::new()) else { continue };
                 assert_eq!(read_alone(&again).unwrap().message, message);
@@ -180,7 +180,7 @@ fn nothing_is_read_beyond_what_is_there() {
             drop(read_alone(&noise));
         }
     }
-    // Numbers and counts that promise more than there is.
+    // Counts that exceed the remaining input.
     for bytes in [&[0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1][..], &[0, 9], &[]] {
         assert_eq!(read_alone(bytes), None);
     }
@@ -190,7 +190,7 @@ fn nothing_is_read_beyond_what_is_there() {
 }
 
 #[test]
-fn a_delta_beyond_a_message_is_cut_behind_a_value() {
+fn oversized_delta_is_truncated_between_values() {
     let text = "x".repeat(10_000);
     let values: Vec<Value> = (1..=20).map(|version| value("k", &text, version)).collect();
     let delta =

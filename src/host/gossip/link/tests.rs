@@ -1,4 +1,4 @@
-//! Links against each other, over a made-up network: no socket and no clock.
+//! Tests links against each other over a simulated network and clock.
 
 use std::collections::VecDeque;
 
@@ -24,12 +24,12 @@ fn link(salt: u8) -> Link {
     Link::new("swarm", keys(1, None), Salt([salt; 12]))
 }
 
-/// Links by their host's number, and what is on its way between them.
+/// Links by host number, and the datagrams in flight.
 struct Net {
     now: Time,
     links: BTreeMap<u8, (Link, Counters)>,
     wire: VecDeque<(u8, Datagram)>,
-    /// All that was ever sent.
+    /// Every datagram sent so far.
     tape: Vec<(u8, Datagram)>,
 }
 
@@ -60,7 +60,7 @@ impl Net {
         message
     }
 
-    /// Carries all that is on its way; what arrives, and where.
+    /// Delivers all datagrams in flight, and returns the received messages with their hosts.
     fn run(&mut self) -> Vec<(u8, Vec<u8>)> {
         let mut arrived = Vec::new();
         while let Some((from, (to, datagram))) = self.wire.pop_front() {
@@ -87,11 +87,11 @@ fn long(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn messages_arrive_after_one_greeting() {
+fn messages_arrive_after_one_handshake() {
     let mut net = Net::new(&[1, 2]);
     assert_eq!(net.send(1, 2, b"first"), [(2, b"first".to_vec())]);
     assert_eq!(net.tape.len(), 3);
-    // The other side needs none: it was bound to.
+    // The other side already knows our salt and needs no handshake.
     assert_eq!(net.send(2, 1, b"back"), [(1, b"back".to_vec())]);
     assert_eq!(net.tape.len(), 4);
     let long = long(MESSAGE_BYTES_MAX);
@@ -100,11 +100,11 @@ fn messages_arrive_after_one_greeting() {
 }
 
 #[test]
-fn one_that_starts_anew_is_found_again() {
+fn restarted_peer_is_reconnected() {
     let mut net = Net::new(&[1, 2]);
     net.send(1, 2, b"x");
     net.links.insert(2, (link(22), Counters::default()));
-    // For the one before: not opened, but answered, and then both know.
+    // Addressed to the old salt: dropped, but it triggers a new handshake.
     net.now = net.now + HELLO_EVERY;
     assert_eq!(net.send(1, 2, b"lost"), []);
     assert_eq!(net.count(2, Counter::NotForUs), 1);
@@ -113,7 +113,7 @@ fn one_that_starts_anew_is_found_again() {
 }
 
 #[test]
-fn what_was_recorded_opens_nothing_a_second_time() {
+fn replayed_datagrams_are_rejected() {
     let mut net = Net::new(&[1, 2, 3]);
     for round in 0..200_u8 {
         net.send(1, 2, &[round]);
@@ -128,7 +128,7 @@ fn what_was_recorded_opens_nothing_a_second_time() {
         }
     }
     assert!(net.count(1, Counter::Replayed) >= 200 && net.count(3, Counter::NotForUs) >= 400);
-    // Also not where who heard it has started anew and remembers nothing.
+    // Replays also fail after the receiver has restarted and lost its state.
     net.links.insert(1, (link(11), Counters::default()));
     net.links.insert(2, (link(12), Counters::default()));
     for (from, (_, datagram)) in &tape {
@@ -137,7 +137,7 @@ fn what_was_recorded_opens_nothing_a_second_time() {
             assert_eq!(net.run(), []);
         }
     }
-    // And all of it was no hindrance.
+    // Normal traffic still works.
     net.now = net.now + Span::from_secs(3);
     net.send(1, 2, b"y");
     net.now = net.now + Span::from_secs(3);
@@ -145,12 +145,12 @@ fn what_was_recorded_opens_nothing_a_second_time() {
 }
 
 #[test]
-fn an_old_greeting_changes_nobodys_mind() {
+fn replayed_hello_does_not_change_the_peer_salt() {
     let mut net = Net::new(&[1, 2]);
     net.links.insert(2, (link(22), Counters::default()));
     net.send(2, 1, b"x");
     let old: Vec<_> = net.tape.drain(..).filter(|(from, _)| *from == 2).collect();
-    // Both start anew, so that the one does not know the other's earlier start.
+    // Both restart, so neither knows the other's earlier salt.
     net.links.insert(1, (link(11), Counters::default()));
     net.links.insert(2, (link(23), Counters::default()));
     net.now = net.now + HELLO_EVERY;
@@ -166,7 +166,7 @@ fn an_old_greeting_changes_nobodys_mind() {
 }
 
 #[test]
-fn noise_and_changed_datagrams_are_counted_and_nothing_more() {
+fn corrupt_datagrams_are_counted_and_dropped() {
     let mut net = Net::new(&[1, 2]);
     net.send(1, 2, b"x");
     net.send(1, 2, &long(5_000));
@@ -195,12 +195,12 @@ fn noise_and_changed_datagrams_are_counted_and_nothing_more() {
 }
 
 #[test]
-fn a_rotation_in_two_steps_loses_nothing() {
+fn two_step_key_rotation_loses_no_messages() {
     let mut net = Net::new(&[1, 2, 3]);
     let first = [keys(1, Some(2)), keys(2, Some(1))];
     let second = [keys(2, Some(3)), keys(3, Some(2)), keys(3, None)];
     for keys in first.into_iter().chain(second) {
-        // One after the other, with traffic in between.
+        // Rotate one host at a time, with traffic in between.
         for host in [1, 2, 3] {
             net.links.get_mut(&host).unwrap().0.rotate(keys.clone());
             for (from, to) in [(1, 2), (2, 3), (3, 1), (2, 1), (3, 2), (1, 3)] {
@@ -209,12 +209,12 @@ fn a_rotation_in_two_steps_loses_nothing() {
             }
         }
     }
-    // Who has only an old key hears and says nothing.
+    // A host with only an old key can neither send nor receive.
     net.links.get_mut(&1).unwrap().0.rotate(keys(1, None));
     assert_eq!(net.send(1, 2, b"x"), []);
     assert_eq!(net.send(2, 1, b"x"), []);
     assert_eq!((net.count(2, Counter::UnknownKey), net.count(1, Counter::UnknownKey)), (1, 1));
-    // A number with another secret is another key.
+    // The same number with a different secret is a different key.
     let other = Keys { seal: Key { number: 3, secret: [0; 32] }, also: None };
     net.links.get_mut(&3).unwrap().0.rotate(other);
     assert_eq!(net.send(2, 3, b"x"), []);
@@ -222,7 +222,7 @@ fn a_rotation_in_two_steps_loses_nothing() {
 }
 
 #[test]
-fn other_clusters_are_not_heard() {
+fn other_clusters_are_rejected() {
     let mut net = Net::new(&[1, 2]);
     let other = Link::new("other", keys(1, None), Salt([9; 12]));
     net.links.insert(1, (other, Counters::default()));
@@ -231,7 +231,7 @@ fn other_clusters_are_not_heard() {
 }
 
 #[test]
-fn greetings_and_memory_are_bounded() {
+fn handshakes_and_memory_are_bounded() {
     let mut net = Net::new(&[1]);
     let (link, counters) = net.links.get_mut(&1).unwrap();
     let mut sent = 0;
@@ -245,7 +245,7 @@ fn greetings_and_memory_are_bounded() {
     assert_eq!(sent as u64, GREETINGS_MAX);
     assert_eq!(link.places.len(), PLACES_MAX);
     assert_eq!(link.senders.len(), 0);
-    // A second later there are new ones.
+    // The token bucket refills over time.
     net.now = net.now + GREETING_EVERY + GREETING_EVERY;
     assert_eq!(link.send(net.now, address(9), b"message").len(), 1);
     assert_eq!(link.send(net.now, address(9), b"message").len(), 0);

@@ -1,4 +1,4 @@
-//! What the supervisor does when chitchat ends by itself, which it is not known to do.
+//! Tests the supervisor's handling of stalls and of an unexpected chitchat exit.
 
 use super::*;
 use crate::host::clock::Clock;
@@ -20,7 +20,7 @@ fn shared(folder: &std::path::Path) -> (Arc<Shared>, Receiver<()>) {
 }
 
 #[test]
-fn one_that_ends_is_told_and_the_next_start_is_another() {
+fn exit_is_reported_and_restart_uses_a_new_generation() {
     let folder = std::env::temp_dir().join(format!("skep-gossip-run-{}", std::process::id()));
     let (shared, nudged) = shared(&folder);
     let socket = Arc::new(Async::<UdpSocket>::bind(([127, 0, 0, 1], 0)).unwrap());
@@ -46,14 +46,14 @@ fn one_that_ends_is_told_and_the_next_start_is_another() {
         shared.stop();
         assert!(matches!(running.until_it_ends(&nudged).await, End::Stopped));
     });
-    // The loop counts each start that ends, and goes on until it is stopped.
+    // The loop increments the generation on each start, and runs until stopped.
     Runtime::new().block_on(run(Arc::clone(&shared), socket, nudged, Salt([2; 12])));
     assert_eq!(generation::next(&folder, 0), 2);
     std::fs::remove_dir_all(&folder).unwrap();
 }
 
 #[test]
-fn after_a_stall_the_others_are_not_dead_at_once() {
+fn peers_stay_alive_after_a_local_stall() {
     let (shared, _nudged) = shared(std::path::Path::new("unused"));
     let at = Time;
     shared.turn_at(at(0));

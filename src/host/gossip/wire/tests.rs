@@ -1,4 +1,4 @@
-//! Against chitchat's own writing, and against noise.
+//! Tests the codec against chitchat's own encoding and against random input.
 
 use chitchat::{Chitchat, ChitchatConfig, FailureDetectorConfig, ProtocolVersion};
 
@@ -41,14 +41,14 @@ fn byte(rng: &mut Rng) -> u8 {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn messages_round_trip() {
     for message in messages() {
         assert_eq!(read(&write(&message)), Some(message));
     }
 }
 
 #[test]
-fn nothing_is_read_beyond_what_is_there() {
+fn truncated_and_random_input_is_safe() {
     let mut rng = Rng::new(3);
     for message in messages() {
         let bytes = write(&message);
@@ -62,7 +62,7 @@ fn nothing_is_read_beyond_what_is_there() {
                 let at = usize::try_from(rng.below(bytes.len() as u64)).unwrap();
                 bytes[at] = byte(&mut rng);
             }
-            // Whatever is read is written in a form that is read again.
+            // Anything decoded must round-trip.
             if let Some(message) = read(&bytes) {
                 assert_eq!(read(&write(&message)).as_ref(), Some(&message));
             }
@@ -71,7 +71,7 @@ fn nothing_is_read_beyond_what_is_there() {
 }
 
 #[test]
-fn what_chitchat_would_not_survive_is_refused() {
+fn rejects_deltas_that_would_crash_chitchat() {
     let refused = |operations: &[&[u8]]| {
         let mut bytes = vec![0x53, 0xb0, 0, 2];
         blocks(&mut bytes, &operations.concat());
@@ -83,11 +83,11 @@ fn what_chitchat_would_not_survive_is_refused() {
     let [first, version] = &node[..] else { panic!() };
     let [_, five, six] = &values[..] else { panic!() };
     assert!(!refused(&[first, version]) && !refused(&[first, five, six]));
-    // A version that goes back behind values; values that go back; twice the same.
+    // A version after values, decreasing versions, and duplicates.
     assert!(refused(&[first, five, version]) && refused(&[first, six, five]));
     assert!(refused(&[first, five, five]) && refused(&[first, version, version]));
     assert!(refused(&[first, version, five]) && refused(&[first, first]));
-    // Something of nobody, unknown operations, versions of nothing.
+    // Operations outside a section, unknown operations, and version zero.
     assert!(refused(&[five]) && refused(&[version]) && refused(&[&[3]]));
     assert!(refused(&[first, &[2, 0, 0, 0, 0, 0, 0, 0, 0]]));
     let mut status = five.clone();
@@ -102,7 +102,7 @@ fn compressed(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_block_that_unpacks_to_more_than_the_limit_is_cut_or_refused() {
+fn decompression_is_bounded() {
     let zeros = compressed(BLOCK_BYTES_MAX);
     let mut block = vec![1];
     block.extend(u16::try_from(zeros.len()).unwrap().to_le_bytes());
@@ -110,7 +110,7 @@ fn a_block_that_unpacks_to_more_than_the_limit_is_cut_or_refused() {
     let many = [block.repeat(MESSAGE_BYTES_MAX / block.len() - 1), vec![0]].concat();
     let stream = unpack(&mut Reader(&many)).unwrap();
     assert!(stream.cut && stream.bytes.len() == STREAM_BYTES_MAX);
-    // These are no operations; what is cut off may have been.
+    // The zeros do not parse as operations, which a truncated stream tolerates.
     let message = read(&[&[0x53, 0xb0, 0, 2][..], &many].concat());
     assert_eq!(message, Some(Message::Ack { delta: vec![] }));
     let too_long = compressed(BLOCK_BYTES_MAX + 1);
@@ -119,7 +119,7 @@ fn a_block_that_unpacks_to_more_than_the_limit_is_cut_or_refused() {
 }
 
 #[test]
-fn a_delta_beyond_a_message_is_cut_behind_a_value() {
+fn oversized_delta_is_truncated_between_values() {
     let text = "x".repeat(10_000);
     let values: Vec<Value> = (1..=20).map(|version| value("k", &text, version)).collect();
     let delta = vec![section("a", News::Values(values)), section("b", News::Version(1))];
@@ -130,9 +130,9 @@ fn a_delta_beyond_a_message_is_cut_behind_a_value() {
     assert_eq!(values.last().unwrap().version, 6);
 }
 
-/// What chitchat itself writes is read, and what is written here is understood by it.
+/// Compares our id encoding with chitchat's.
 #[test]
-fn chitchat_agrees() {
+fn id_encoding_matches_chitchat() {
     let run = |node: &str, values: &[(&str, &str)]| {
         let (_, seeds) = tokio::sync::watch::channel(Default::default());
         let config = ChitchatConfig {
@@ -152,7 +152,7 @@ fn chitchat_agrees() {
     };
     let chitchat = run("a", &[("k", "v"), ("long", &"word ".repeat(2_000))]);
     let id = chitchat.self_chitchat_id().clone();
-    // The public part of chitchat's format: ids, which both sides write the same way.
+    // Ids are the only public part of chitchat's format.
     let mut bytes = Vec::new();
     super::id(&mut bytes, &id);
     assert_eq!(bytes, chitchat::Serializable::serialize_to_vec(&id));
