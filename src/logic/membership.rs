@@ -1,9 +1,8 @@
-//! When a node is Down (DESIGN section 6): what the leader concludes from its session with the node
-//! and from what is heard of the node's kernel and by gossip. A pure machine, kept by the leader's
-//! daemon only.
+//! The leader's failure detector: a pure state machine that derives each node's state from its
+//! session, probes of its kernel, and gossip.
 //!
-//! Gossip alone moves no task. That it hears a node contradicts Down; that it does not hear one only
-//! shortens the grace of a new leader, and the node's kernel is asked within what is left.
+//! Gossip alone never moves a task. A gossip heartbeat counts against Down. A missing one only
+//! shortens a new leader's grace period, during which the node's kernel is probed.
 
 use std::collections::BTreeMap;
 
@@ -13,49 +12,49 @@ use crate::model::dispatcher::HEARTBEAT_MIN;
 use crate::model::node::NodeState;
 use crate::model::peer::Parting;
 
-/// Between two pings of a session.
+/// Interval between session pings.
 pub const PING: Span = HEARTBEAT_MIN;
 
-/// A session that is silent for this long is over, and so is a kernel.
+/// Timeout for a session, and for kernel probes.
 pub const SILENCE: Span = Span::from_millis(1_200);
 
-/// A host that answers while its daemon does not: Down after this long.
+/// A node whose host responds but whose daemon does not is Down after this long.
 pub const UNKNOWN: Span = Span::from_secs(10);
 
-/// The same where the daemon has said that it is started again.
+/// Replaces [`UNKNOWN`] if the daemon announced a restart.
 pub const ANNOUNCED: Span = Span::from_secs(60);
 
-/// A beat that gossip heard contradicts Down for this long. Beats come each half second, and one
-/// datagram may be lost on the way.
+/// A gossip heartbeat counts against Down for this long. Heartbeats come every half second, and one
+/// datagram may be lost.
 pub const GOSSIP_SILENCE: Span = Span::from_millis(1_100);
 
-/// What is left of [`SILENCE`] when a manager begins to lead, for a node that its gossip does not
-/// hear: long enough for one probe of the kernel.
+/// The part of [`SILENCE`] that a new leader grants a node without recent gossip heartbeats: enough
+/// for one kernel probe.
 pub const GRACE: Span = Span::from_millis(500);
 
-/// A session that is silent for this long has its kernel asked.
+/// The node's kernel is probed once its session has been idle this long.
 const DOUBTED: Span = Span(PING.0 + PING.0 / 2);
 
-/// While a verdict may change there is a look at least each [`DOUBTED`]. Who did not look for this long
-/// stood still itself: its daemon was stopped, its machine slept or had too much to do.
+/// While a node's state can change, it is evaluated at least every [`DOUBTED`]. A gap longer than
+/// this means that the local process stalled: it was stopped, suspended or overloaded.
 const FROZEN: Span = Span(PING.0 * 2);
 
-/// What a leader knows of one node.
+/// The leader's liveness data for one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// When its session was heard last, or this manager began to lead.
+    /// Time of the last session message, or when this manager became leader.
     pub heard: Time,
-    /// When its kernel was.
+    /// Time of the last response from the node's kernel.
     pub host_heard: Time,
-    /// When gossip heard its daemon last, over whomever.
+    /// Time of the last gossip heartbeat, direct or relayed.
     pub gossip_heard: Time,
-    /// What its daemon said of its end.
+    /// The shutdown reason that the daemon announced.
     pub parting: Parting,
 }
 
 impl Evidence {
-    /// Of a node that was heard, or whose leader has just begun to lead; `gossip`: when gossip heard
-    /// it last, `now` where that knows nothing of it. Who was not heard has no fresh grace.
+    /// Initial data for a new session or a new leader. `gossip` is the last gossip heartbeat, or
+    /// `now` if gossip does not know the node. An old heartbeat shortens the grace period.
     #[must_use]
     pub fn new(now: Time, gossip: Time) -> Self {
         let oldest = Time(now.0.saturating_sub(SILENCE.0 - GRACE.0));
@@ -63,25 +62,26 @@ impl Evidence {
         Self { heard: now, host_heard: gossip.max(oldest), gossip_heard: gossip, parting }
     }
 
-    /// Its session spoke.
+    /// Records a session message.
     pub const fn hear(&mut self, now: Time) {
         (self.heard, self.host_heard, self.parting) = (now, now, Parting::Silent);
     }
 
-    /// When anything of it was heard last.
+    /// Time of the last sign of life from any source.
     fn last(&self) -> Time {
         self.heard.max(self.host_heard).max(self.gossip_heard)
     }
 
-    /// Nobody listened for so long: silence in it says nothing.
+    /// Discounts `gap`, during which this node could not receive.
     fn pass_over(&mut self, now: Time, gap: Span) {
         for heard in [&mut self.heard, &mut self.host_heard, &mut self.gossip_heard] {
             *heard = (*heard + gap).min(now);
         }
     }
 
-    /// Ready while its session speaks; Down once session, kernel and gossip are silent, its daemon has
-    /// been for long, or it said that it leaves; else Unknown: its containers may well run.
+    /// Ready while the session is live. Down once session, kernel and gossip have all timed out,
+    /// the daemon has been unresponsive too long, or it announced a host shutdown. Otherwise
+    /// Unknown: the containers may still run.
     #[must_use]
     pub fn verdict(&self, now: Time, session: bool) -> NodeState {
         let silent = now.since(self.heard);
@@ -96,7 +96,7 @@ impl Evidence {
         }
     }
 
-    /// How long its daemon may be silent while its host is not.
+    /// How long the daemon may be unresponsive while its host responds.
     const fn patience(&self) -> Option<Span> {
         match self.parting {
             Parting::Silent => Some(UNKNOWN),
@@ -105,7 +105,7 @@ impl Evidence {
         }
     }
 
-    /// When the verdict may be another one although nothing is heard.
+    /// When the state may next change without further input.
     #[must_use]
     pub fn due(&self, now: Time, session: bool) -> Option<Time> {
         if !session && self.parting == Parting::GoesDown {
@@ -121,13 +121,13 @@ impl Evidence {
     }
 }
 
-/// What a leader knows of all nodes.
+/// The leader's liveness data for all nodes.
 #[derive(Debug, Default)]
 pub struct Membership {
     nodes: BTreeMap<NodeId, Watch>,
-    /// When it judged last.
+    /// Time of the last evaluation.
     looked: Option<Time>,
-    /// Since when nobody was heard who was there before.
+    /// Since when the leader has appeared to be isolated from all nodes.
     deaf: Option<Time>,
 }
 
@@ -139,18 +139,18 @@ struct Watch {
 }
 
 impl Membership {
-    /// A node is to be watched; `gossip` as in [`Evidence::new`]. Without effect on one that is.
+    /// Starts tracking a node, unless it is tracked already. For `gossip`, see [`Evidence::new`].
     pub fn watch(&mut self, now: Time, node: NodeId, gossip: Time) {
         let new = || Watch { evidence: Evidence::new(now, gossip), session: false, told: None };
         self.nodes.entry(node).or_insert_with(new);
     }
 
-    /// A node was removed.
+    /// Stops tracking a removed node.
     pub fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// Its session began; the manager knows it for Ready by that.
+    /// Records a new session, from which the manager already infers Ready.
     pub fn begin(&mut self, now: Time, node: NodeId) {
         self.watch(now, node, now);
         if let Some(watch) = self.nodes.get_mut(&node) {
@@ -159,37 +159,37 @@ impl Membership {
         }
     }
 
-    /// Its session spoke.
+    /// Records a session message.
     pub fn hear(&mut self, now: Time, node: NodeId) {
         if let Some(watch) = self.nodes.get_mut(&node) {
             watch.evidence.hear(now);
         }
     }
 
-    /// Its session ended.
+    /// Records the end of a session.
     pub fn end(&mut self, node: NodeId, parting: Parting) {
         if let Some(watch) = self.nodes.get_mut(&node) {
             (watch.session, watch.evidence.parting) = (false, parting);
         }
     }
 
-    /// Its kernel answered.
+    /// Records a response from the node's kernel.
     pub fn host_heard(&mut self, now: Time, node: NodeId) {
         if let Some(watch) = self.nodes.get_mut(&node) {
             watch.evidence.host_heard = watch.evidence.host_heard.max(now);
         }
     }
 
-    /// Gossip heard its daemon then.
+    /// Records a gossip heartbeat received at `at`.
     pub fn gossip_heard(&mut self, at: Time, node: NodeId) {
         if let Some(watch) = self.nodes.get_mut(&node) {
             watch.evidence.gossip_heard = watch.evidence.gossip_heard.max(at);
         }
     }
 
-    /// When one of several nodes was heard last that are not Down, if that is so long ago that it is this
-    /// machine's own link that is broken, and not all of theirs at once. A leader among several managers
-    /// does not lead for long then; one that is alone would take all tasks to itself.
+    /// Detects local isolation. If several nodes are not Down and all have gone quiet, the local
+    /// link is the likely cause; returns the time of the last contact. With several managers an
+    /// isolated leader soon steps down, but a sole manager would move all tasks to itself.
     fn deaf_since(&self, now: Time) -> Option<Time> {
         let open = || self.nodes.values().filter(|it| it.told != Some(NodeState::Down));
         let last = open().map(|it| it.evidence.last()).max()?;
@@ -197,23 +197,23 @@ impl Membership {
     }
 
     fn verdict(watch: &Watch, now: Time, deaf: bool) -> NodeState {
-        // Then silent kernels say nothing. Who is Down was so before.
+        // Ignore kernel timeouts while isolated, except for nodes that were already Down.
         let open = watch.told != Some(NodeState::Down);
         let host_heard = if deaf && open { now } else { watch.evidence.host_heard };
         Evidence { host_heard, ..watch.evidence }.verdict(now, watch.session)
     }
 
-    /// The nodes whose state is another one than was told last.
+    /// Returns the nodes whose state changed since the last report.
     pub fn judge(&mut self, now: Time) -> Vec<(NodeId, NodeState)> {
         let gap = self.looked.replace(now).map_or(Span::ZERO, |looked| now.since(looked));
         if gap > FROZEN {
-            // Who is Down was so before.
+            // Nodes that were already Down stay Down.
             let open = self.nodes.values_mut().filter(|it| it.told != Some(NodeState::Down));
             open.for_each(|watch| watch.evidence.pass_over(now, gap));
         }
         let deaf = self.deaf_since(now);
         if let (Some(since), None) = (self.deaf, deaf) {
-            // The others are heard soon, too.
+            // Connectivity is back: give the other nodes time to reconnect.
             let open = self.nodes.values_mut().filter(|it| it.told != Some(NodeState::Down));
             open.for_each(|watch| watch.evidence.pass_over(now, now.since(since)));
         }
@@ -229,7 +229,7 @@ impl Membership {
         changed
     }
 
-    /// What was told of a node last.
+    /// Whether the node's last reported state is Ready.
     #[must_use]
     pub fn is_ready(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|watch| watch.told == Some(NodeState::Ready))
@@ -241,7 +241,7 @@ impl Membership {
         self.nodes.get(&node).map_or(Parting::Silent, |watch| watch.evidence.parting)
     }
 
-    /// When to judge although nothing is heard.
+    /// When to call `judge` next, absent other input.
     #[must_use]
     pub fn deadline(&self, now: Time) -> Option<Time> {
         let deaf = self.deaf_since(now).is_some();
@@ -253,8 +253,8 @@ impl Membership {
         self.nodes.values().filter_map(due).chain(look).min()
     }
 
-    /// Nodes whose daemon is not heard: whether their kernels answer is to be found out, as long as that
-    /// may change anything.
+    /// Nodes whose kernels need probing: the daemon is unresponsive and the result can still affect
+    /// their state.
     pub fn silent(&self, now: Time) -> impl Iterator<Item = NodeId> {
         let silent = move |watch: &Watch| {
             let silent = now.since(watch.evidence.heard);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_by_session_and_kernel() {
+    fn state_follows_session_kernel_and_gossip() {
         let evidence = Evidence::new(at(0), at(0));
         let alive = |ms| Evidence { host_heard: at(ms), ..evidence };
         let gossip = |ms| Evidence { gossip_heard: at(ms), ..evidence };
@@ -283,9 +283,9 @@ mod tests {
         for (evidence, now, session, state) in [
             (evidence, 1_000, true, NodeState::Ready),
             (evidence, 1_200, true, NodeState::Ready),
-            // The daemon was killed, the kernel says so.
+            // The daemon was killed, but the kernel responds.
             (evidence, 1_000, false, NodeState::Unknown),
-            // The link went.
+            // The link is down.
             (evidence, 1_300, true, NodeState::Down),
             (evidence, 1_300, false, NodeState::Down),
             (alive(1_300), 1_300, true, NodeState::Unknown),
@@ -293,12 +293,12 @@ mod tests {
             (alive(10_100), 10_100, false, NodeState::Down),
             (announced, 59_900, false, NodeState::Unknown),
             (announced, 60_100, false, NodeState::Down),
-            // Others hear it: the link between it and this leader is what is broken.
+            // Other nodes still reach it: only its link to this leader is broken.
             (gossip(600), 1_700, false, NodeState::Unknown),
             (gossip(600), 1_701, false, NodeState::Down),
             (gossip(9_900), 10_100, false, NodeState::Down),
             (ended(Parting::GoesDown), 1, false, NodeState::Down),
-            // A new leader whose gossip does not hear the node asks its kernel, and then decides.
+            // A new leader without gossip from the node probes its kernel before deciding.
             (Evidence::new(at(9_000), at(0)), 9_499, false, NodeState::Unknown),
             (Evidence::new(at(9_000), at(0)), 9_501, false, NodeState::Down),
             (Evidence::new(at(9_000), at(8_900)), 10_100, false, NodeState::Unknown),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_told_once() {
+    fn each_change_is_reported_once() {
         let (a, b) = (NodeId::new(1), NodeId::new(2));
         let mut all = Membership::default();
         all.watch(at(0), a, at(0));
@@ -364,29 +364,29 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_only_while_somebody_listens() {
+    fn local_stall_does_not_count_toward_timeouts() {
         let (a, b) = (NodeId::new(1), NodeId::new(2));
         let mut all = Membership::default();
         all.begin(at(0), a);
         all.begin(at(0), b);
         assert_eq!(all.deadline(at(0)), Some(at(600) + Span(1)), "its kernel is asked in time");
         assert_eq!(all.judge(at(0)), []);
-        // This daemon stood still for 5 s. By now a's side has closed the session.
+        // This daemon stalled for 5 s, and a has closed the session.
         all.end(a, Parting::Silent);
         assert_eq!(all.judge(at(5_000)), [(a, NodeState::Unknown)]);
         all.begin(at(5_100), a);
-        // b was unplugged meanwhile: that shows as soon as it would have at any time.
+        // b was unplugged meanwhile, which is detected after the usual timeout.
         for look in [5_400, 5_800, 6_200] {
             all.hear(at(look), a);
             assert_eq!(all.judge(at(look)), [], "{look}");
         }
         assert_eq!(all.judge(at(6_201)), [(b, NodeState::Down)]);
-        // Who is Down stays so, however long nobody looks.
+        // A Down node stays Down across any stall.
         all.forget(a);
         assert_eq!(all.judge(at(99_000)), []);
     }
 
-    /// Judges whenever that is due; what was found out on the way.
+    /// Calls `judge` at every deadline and returns the state changes.
     fn pass(all: &mut Membership, from: u64, to: u64) -> Vec<(NodeId, NodeState)> {
         let (mut now, mut found) = (at(from), Vec::new());
         for _ in 0..1_000 {
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn when_nobody_is_heard_it_is_the_own_link_that_is_broken() {
+    fn losing_all_nodes_is_treated_as_local_isolation() {
         let nodes = [1, 2, 3].map(NodeId::new);
         let told = |state| nodes.map(|node| (node, state)).to_vec();
         let mut all = Membership::default();
@@ -408,7 +408,7 @@ mod tests {
         assert_eq!(pass(&mut all, 0, 1_500), told(NodeState::Unknown));
         nodes.iter().for_each(|node| all.end(*node, Parting::Silent));
         assert_eq!(pass(&mut all, 1_500, 8_000), []);
-        // The switch is there again: one is heard first, the others get their time.
+        // The switch is back: one node reconnects first, and the others get a grace period.
         all.begin(at(8_000), nodes[0]);
         assert_eq!(pass(&mut all, 8_000, 8_400), []);
         all.begin(at(8_400), nodes[1]);
@@ -417,7 +417,7 @@ mod tests {
         all.hear(at(8_900), nodes[1]);
         // The third was unplugged meanwhile.
         assert_eq!(pass(&mut all, 8_900, 9_500), [(nodes[2], NodeState::Down)]);
-        // For ever nobody waits.
+        // The wait is bounded.
         let rest = pass(&mut all, 9_500, 30_000);
         let down = rest.iter().filter(|(_, state)| *state == NodeState::Down);
         assert_eq!(down.map(|(node, _)| *node).collect::<Vec<_>>(), nodes[..2]);
@@ -425,14 +425,14 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_goes_down_is_down_until_it_is_heard_again() {
+    fn announced_shutdown_is_down_until_reconnect() {
         let a = NodeId::new(1);
         let mut all = Membership::default();
         all.begin(at(0), a);
         all.end(a, Parting::GoesDown);
         assert_eq!(all.deadline(at(10)), Some(at(10)), "at once");
         assert_eq!(all.judge(at(10)), [(a, NodeState::Down)]);
-        // While it stops its containers, its kernel answers.
+        // Its kernel still responds while it stops its containers.
         all.host_heard(at(300), a);
         assert_eq!((all.judge(at(300)), all.deadline(at(300))), (vec![], None));
         all.begin(at(20_000), a);
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_heard_again_has_not_announced_anything() {
+    fn session_message_clears_announced_shutdown() {
         for parting in [Parting::Restarts, Parting::GoesDown] {
             let mut evidence = Evidence { parting, ..Evidence::new(at(0), at(0)) };
             evidence.hear(at(100));

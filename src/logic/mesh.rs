@@ -1,12 +1,12 @@
-//! What every node knows of the cluster's services: facts that the leader tells in sessions, and
-//! ([`table()`]) what its proxy is to carry by them.
+//! Service discovery and routing mesh state: the records ([`Fact`]) that the leader sends to each
+//! node, from which [`table()`] builds the proxy's routes.
 //!
-//! A fact belongs to a network, or is a node's address. A node is told all of the ingress network,
-//! and all of the other networks on which it has a task, as Swarm's mesh does; nothing of any other.
-//! The manager's side is `manager::mesh`.
+//! A record belongs to a network, or holds a node's address. As in Swarm, a node receives the
+//! records of the ingress network and of networks on which it has a task, and no others. The
+//! manager's side is `manager::mesh`.
 //!
-//! **Invariant:** facts are hints. Of its own tasks a node believes only itself, and a task that is
-//! not in rotation any more its own node refuses to others, however old their facts are.
+//! **Invariant:** records are hints. A node trusts only local state for its own tasks, and refuses
+//! connections to a task that is out of rotation, however stale the sender's records are.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -25,10 +25,11 @@ mod tests;
 pub use self::servers::name_servers;
 pub use self::table::{Local, table};
 
-/// Facts that a node keeps; further ones are not heard. The store's own limit comes first.
+/// Maximum number of records per node; further ones are dropped. The store's limit is reached
+/// first.
 pub const FACTS_MAX: usize = 1 << 18;
 
-/// What a fact is about.
+/// The key of a mesh record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Key {
     /// A node.
@@ -39,48 +40,39 @@ pub enum Key {
     Task(NetworkId, TaskId),
 }
 
-/// One thing that is so.
+/// A mesh record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fact {
-    /// Where a node is.
+    /// A node's address.
     Node {
-        /// Which.
         node: NodeId,
-        /// Its address.
         address: IpAddr,
     },
-    /// A service is reached on a network.
+    /// A service on a network.
     Service {
-        /// Where.
         network: NetworkId,
-        /// Which.
         service: ServiceId,
-        /// Its name.
         name: String,
         /// Other names for it on this network.
         aliases: Vec<String>,
-        /// Its virtual address there.
+        /// Its virtual IP on this network.
         vip: Option<Ipv4Addr>,
-        /// What it publishes on every node; on the ingress network only, and never nothing there.
+        /// Ports published on every node. Non-empty exactly on the ingress network.
         ports: Vec<Published>,
     },
-    /// A task has an address on a network. On the ingress network only those that serve are told.
+    /// A task's address on a network. On the ingress network, only serving tasks are included.
     Task {
-        /// Where.
         network: NetworkId,
-        /// Which.
         task: TaskId,
-        /// Whose.
         service: ServiceId,
         /// Its slot; 0 in a global service.
         slot: u64,
         /// The node that runs it.
         node: NodeId,
-        /// Its address.
         address: Ipv4Addr,
-        /// It runs and is wanted.
+        /// The task is running and desired to run.
         serves: bool,
-        /// What it publishes on every node; on the ingress network only.
+        /// Ports published on every node; only on the ingress network.
         ports: Vec<Published>,
     },
 }
@@ -88,40 +80,40 @@ pub enum Fact {
 /// A published port of a service or task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Published {
-    /// Where clients come in.
+    /// The address that clients connect to.
     pub key: ListenKey,
-    /// Only on the addresses of this link of the node; empty is every link.
+    /// Restricts the port to this interface's addresses; empty means all interfaces.
     pub interface: String,
     /// Port in the container.
     pub target: u16,
-    /// On every node or on the task's own.
+    /// Ingress or host mode.
     pub mode: PublishMode,
-    /// Whom the tasks see.
+    /// The source address that tasks see.
     pub source: Source,
 }
 
-/// The addresses of a node's links, by their names.
+/// A node's addresses, by interface name.
 pub type Links = BTreeMap<String, Vec<IpAddr>>;
 
-/// All that a node is to know, or what has changed.
+/// A full or incremental update of a node's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
-    /// What was known before is not so any more.
+    /// Replaces all previous records.
     pub complete: bool,
-    /// Networks that the node has no task on any more: nothing of them is to be known.
+    /// Networks on which the node no longer has a task; their records are dropped.
     pub left: Vec<NetworkId>,
-    /// What is not so any more.
+    /// Removed records.
     pub gone: Vec<Key>,
-    /// What is new, or differs.
+    /// New or changed records.
     pub put: Vec<Fact>,
 }
 
-/// What is known.
+/// A set of mesh records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts(BTreeMap<Key, Fact>);
 
 impl Key {
-    /// The network that it is of.
+    /// The network that the record belongs to.
     #[must_use]
     pub const fn network(self) -> Option<NetworkId> {
         match self {
@@ -132,7 +124,6 @@ impl Key {
 }
 
 impl Fact {
-    /// What it is about.
     #[must_use]
     pub const fn key(&self) -> Key {
         match self {
@@ -144,7 +135,7 @@ impl Fact {
 }
 
 impl Published {
-    /// A port as it is published under this number.
+    /// Describes `port` as published under the number `published`.
     #[must_use]
     pub fn new(port: &Port, published: u16) -> Self {
         let key = ListenKey { ip: port.address(), port: published, protocol: port.protocol };
@@ -152,8 +143,8 @@ impl Published {
         Self { key, interface, target: port.target, mode: port.mode, source: port.source }
     }
 
-    /// What a node with these links listens at for it; nothing where it has no such link, nor for a
-    /// port of the cluster's on an address that is another node's.
+    /// The listen addresses for this port on a node with these interfaces. Empty if the node lacks
+    /// the interface, or if an ingress port is bound to another node's address.
     pub fn keys(&self, links: &Links) -> impl Iterator<Item = ListenKey> {
         let has = |ip: IpAddr| ip.is_loopback() || links.values().flatten().any(|own| *own == ip);
         let here = self.mode == PublishMode::Host || self.key.ip.is_none_or(has);
@@ -163,7 +154,7 @@ impl Published {
         every.into_iter().chain(of_link.map(on))
     }
 
-    /// Those that every node answers on.
+    /// The ingress-mode ports that have a published number.
     #[must_use]
     pub fn on_every_node(ports: &[Port]) -> Vec<Self> {
         let ingress =
@@ -173,7 +164,6 @@ impl Published {
 }
 
 impl Update {
-    /// It says nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.complete && self.left.is_empty() && self.gone.is_empty() && self.put.is_empty()
@@ -181,24 +171,23 @@ impl Update {
 }
 
 impl Facts {
-    /// One of them.
     #[must_use]
     pub fn get(&self, key: Key) -> Option<&Fact> {
         self.0.get(&key)
     }
 
-    /// All of them in the order of their keys.
+    /// All records in key order.
     pub fn iter(&self) -> impl Iterator<Item = &Fact> {
         self.0.values()
     }
 
-    /// Where the nodes are.
+    /// The node address records.
     pub fn nodes(&self) -> impl Iterator<Item = &Fact> {
         let all = Key::Node(NodeId::new(0))..=Key::Node(NodeId::new(u128::MAX));
         self.0.range(all).map(|(_, fact)| fact)
     }
 
-    /// All of one network: first its services, then its tasks.
+    /// The records of one network: services first, then tasks.
     pub fn of(&self, network: NetworkId) -> impl Iterator<Item = &Fact> {
         let services = [0, u128::MAX].map(|id| Key::Service(network, ServiceId::new(id)));
         let tasks = [0, u128::MAX].map(|id| Key::Task(network, TaskId::new(id)));
@@ -206,7 +195,7 @@ impl Facts {
         all.flat_map(|[first, last]| self.0.range(first..=last)).map(|(_, fact)| fact)
     }
 
-    /// From here on this is so, or nothing is; whether that is news.
+    /// Inserts or removes a record. Returns whether anything changed.
     pub fn set(&mut self, key: Key, fact: Option<Fact>) -> bool {
         let Some(fact) = fact else { return self.0.remove(&key).is_some() };
         if self.0.get(&key) == Some(&fact)
@@ -218,13 +207,13 @@ impl Facts {
         true
     }
 
-    /// What somebody who knows nothing is to be told.
+    /// A complete update with all records.
     #[must_use]
     pub fn whole(&self) -> Update {
         Update { complete: true, put: self.iter().cloned().collect(), ..Update::default() }
     }
 
-    /// Takes in what the leader tells.
+    /// Applies an update from the leader.
     pub fn take(&mut self, update: Update) {
         let Update { complete, left, gone, put } = update;
         if complete {
@@ -236,7 +225,7 @@ impl Facts {
         for fact in put {
             self.set(fact.key(), Some(fact));
         }
-        // Last: what changed on a network in the moment that the node left it is in `put`, too.
+        // Do this last: `put` may include changes on a network that the node has just left.
         if !left.is_empty() {
             self.0.retain(|key, _| key.network().is_none_or(|network| !left.contains(&network)));
         }

@@ -1,9 +1,10 @@
-//! What decides: pure and deterministic state machines. No clock, file, socket, thread or chance.
+//! The decision logic: pure, deterministic state machines without clocks, I/O, threads or OS
+//! randomness.
 //!
-//! Two composite machines have the same shape, `step(now, input, &mut outputs)`, which never
-//! blocks and never fails, and `deadline()`: [`manager`] (log, store, orchestrator, allocator,
-//! scheduler, dispatch) and [`worker`] (assignments and one task machine each). The daemon and the
-//! simulator drive exactly this code.
+//! The two top-level state machines are [`manager`] (log, store, orchestrator, allocator,
+//! scheduler, dispatch) and [`worker`] (assignments and one state machine per task). Both have
+//! `step(now, input, &mut outputs)`, which never blocks or fails, and `deadline()`. The daemon and
+//! the simulator run exactly this code.
 
 pub mod allocator;
 pub mod codec;

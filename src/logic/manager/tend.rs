@@ -1,6 +1,6 @@
-//! What the leader does by itself besides services: it gives up what a node held that has been
-//! down for a day, and forgets a node that has joined and never came; it raises the feature level, moves tasks
-//! where the cluster asks for that, and takes over what workers did while no manager heard of them.
+//! The leader's background maintenance: orphans the tasks of nodes that have been down for a day,
+//! removes nodes that joined but never connected, raises the feature level, rebalances tasks if
+//! enabled, and adopts tasks that disconnected workers restarted.
 
 use super::io::Adopted;
 use super::report::bounded;
@@ -12,15 +12,15 @@ use crate::logic::scheduler::rebalance::{Moved, REBALANCE_EVERY, rebalance};
 use crate::model::entry::Change;
 use crate::model::object::ObjectId;
 
-/// How long after it was written that a node's tasks are given up it is looked at once more.
+/// Delay before rechecking a node whose tasks were proposed as orphaned.
 const ORPHAN_AGAIN: Span = Span::from_secs(60);
 
-/// A node that has joined and is not heard is forgotten after this long: whoever had it join gave up
-/// before the answer came, and the next try is another node.
+/// A node that joined but never connected is removed after this long. Its join was abandoned before
+/// the response arrived, and a retry creates a new node.
 pub(super) const LOST_JOIN_AFTER: Span = Span::from_secs(600);
 
 impl Lead {
-    /// When one of it is due.
+    /// The next maintenance deadline.
     pub(super) fn tend_due(&self) -> Option<Time> {
         let orphans = self.down.values().copied().min();
         let raise = self.raise.map(|raise| raise.at);
@@ -29,7 +29,7 @@ impl Lead {
 }
 
 impl Manager {
-    /// Does what is due.
+    /// Runs the maintenance that is due.
     pub(super) fn tend(&mut self, now: Now) {
         let due: Vec<NodeId> = self
             .lead
@@ -57,7 +57,7 @@ impl Manager {
             if !self.write_own(now, changes) {
                 break;
             }
-            // The disk may still refuse it: looked at once more.
+            // The disk write may still fail, so check again later.
             self.lead.down.insert(node, now.mono + ORPHAN_AGAIN);
             self.lead.dirty.extend(services);
         }
@@ -71,15 +71,15 @@ impl Manager {
         }
     }
 
-    /// Whether a node was taken in and has never had a session: whoever asked for that gave up before it
-    /// heard the answer. The first session tells the version.
+    /// Whether a node was admitted but never opened a session, because its join was abandoned. The
+    /// first session sets the engine version.
     pub(super) fn never_came(&self, id: NodeId) -> bool {
         let node = self.lead.planned.node(id);
         node.is_some_and(|node| node.description.engine_version.is_empty())
             && !self.raft.takes_part(id)
     }
 
-    /// Moves one task, if something is to be gained.
+    /// Moves one task, if that improves the balance.
     fn move_one(&mut self, now: Now) {
         let lead = &mut self.lead;
         let found = rebalance(&lead.planned, &lead.nodes, now, lead.moved);
@@ -90,11 +90,11 @@ impl Manager {
         let memory = lead.memories.entry(service).or_default();
         let begun = orchestrator::move_task(&mut draft, of, memory, task);
         if begun {
-            // It is placed at once: one that was written without a node would be taken back.
+            // Schedule it now: a task written without a node would be withdrawn.
             orchestrator::reconcile(&mut draft, of, memory);
         }
         let changes = draft.into_changes();
-        // Also where nothing came of it: the next one is looked for later.
+        // Back off even if the move did not start.
         lead.moved = Some(Moved { service, at: now.mono });
         lead.dirty.insert(service);
         if begun {
@@ -102,7 +102,7 @@ impl Manager {
         }
     }
 
-    /// Something changed that may make another spread better.
+    /// Schedules a rebalance check, if rebalancing is enabled.
     pub(super) fn look_at_spread(&mut self, now: Now) {
         if self.lead.planned.cluster().is_some_and(|cluster| cluster.rebalance) {
             let at = now.mono + REBALANCE_EVERY;
@@ -110,7 +110,7 @@ impl Manager {
         }
     }
 
-    /// A worker made successors of a task by itself: they become the slot's, in one entry.
+    /// Adopts the successor tasks that a worker created on its own into the slot, in one entry.
     pub(super) fn adopt(&mut self, now: Now, node: NodeId, told: Adopted) {
         if self.is_blocked(now) {
             return self.keep_unadopted(node, told);
@@ -120,7 +120,7 @@ impl Manager {
         let last: TaskId = task.id;
         let known = self.lead.planned.task(base).filter(|it| it.node == Some(node));
         let Some(service) = known.map(|it| it.service) else {
-            // Nothing of it is wanted: the worker is told so.
+            // The base task is not on this node: tell the worker to drop the chain.
             self.lead.dispatch.refuse(node, last);
             return;
         };
@@ -138,7 +138,7 @@ impl Manager {
         self.observe(now, node, last, task.status);
     }
 
-    /// The worker tells a chain once: what could not be written waits.
+    /// Queues a chain that could not be written, because the worker reports it only once.
     fn keep_unadopted(&mut self, node: NodeId, told: Adopted) {
         self.lead.unadopted.retain(|(_, other)| other.base != told.base);
         self.lead.unadopted.push((node, told));

@@ -1,4 +1,5 @@
-//! The manager as a conversation: each file under `tests/data/logic` is a script and what it gives.
+//! Scripted manager tests: each file under `tests/data/logic` holds commands and their expected
+//! output.
 //!
 //! A line that begins with `> ` is a command, the lines after it are what it printed;
 //! `UPDATE_EXPECT=1` writes them anew. Commands (`S.N` is the newest wanted task of slot N, or
@@ -54,7 +55,7 @@ fn manager(log: &[Entry], hard_state: HardState, now: Now) -> Manager {
     let config = Config {
         node: NODE,
         cluster: ClusterId::new(1),
-        // A manager that is started again must not make the same ids.
+        // A restarted manager must not generate the same ids.
         seed: [u8::try_from(log.len()).unwrap_or(0); 32],
         report_batch: Span::from_millis(100),
         snapshot_after_bytes: 1 << 20,
@@ -288,7 +289,7 @@ impl Lab {
         }
     }
 
-    /// Whether it is something that a worker tells.
+    /// Runs a command that simulates a worker report. Returns false for any other command.
     fn told_by_worker(&mut self, word: &str, target: &str, text: &str) -> bool {
         match (word, target) {
             ("run", "all") => self.run_all(),
@@ -369,7 +370,7 @@ fn set(spec: &mut ServiceSpec, text: &str) {
                 spec.endpoint.ports = vec![fixture::port(published, mode)];
             }
             "ports" => {
-                // A count from 1000 on, or a range.
+                // Either a number of ports starting at 1000, or a range.
                 let number = |text: &str| text.parse::<u16>().expect("a port");
                 let (first, last) = match value.split_once('-') {
                     Some((first, last)) => (number(first), number(last)),
@@ -434,7 +435,7 @@ macro_rules! scripts {
 scripts! { service, restart, update, placement, disk_full, states, cluster }
 
 #[test]
-fn a_network_without_a_free_address_is_told_and_what_is_freed_goes_to_who_waits() {
+fn address_exhaustion_is_reported_and_freed_addresses_go_to_waiting_tasks() {
     let mut lab = Lab::new();
     lab.run("create web replicas=253 port=80 condition=none");
     assert!(lab.tasks("web").iter().all(|task| task.status.state == TaskState::Assigned));
@@ -461,7 +462,7 @@ fn a_network_without_a_free_address_is_told_and_what_is_freed_goes_to_who_waits(
 }
 
 #[test]
-fn at_the_limit_of_entries_that_wait_for_the_disk_a_command_is_refused() {
+fn commands_are_refused_at_the_in_flight_limit() {
     let mut lab = Lab::new();
     let (mut replies, mut last) = (Vec::new(), Ticket::default());
     let now = lab.wall();

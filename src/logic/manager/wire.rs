@@ -1,7 +1,7 @@
-//! What managers and workers tell each other, in the envelope of [`wire`](crate::model::wire).
+//! Encodes and decodes manager and worker messages in the [`wire`](crate::model::wire) envelope.
 //!
-//! Who sends what is known by its certificate and checked by the daemon; here only shapes and sizes
-//! are. A command's spec is checked again when it is read, as if its user had sent it here.
+//! The daemon authorizes senders by certificate; this module checks only structure and size. A
+//! command's spec is validated again on decode, like user input.
 //!
 //! Every encoder takes the receiver's feature level, and fails if the message needs a higher one.
 
@@ -18,16 +18,16 @@ use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::NodeDescription;
 use crate::model::wire::{Kind, WireError, check_level};
 
-/// The version that this release speaks.
+/// The message version of this release.
 const VERSION: u16 = 2;
 
-/// The same of what a node says of itself: since version 3 it tells a feature level, too.
+/// The version of node descriptions. Version 3 added the feature level.
 const DESCRIPTION_VERSION: u16 = 3;
 
-/// Largest command and largest answer.
+/// Size limit of a command or a response.
 pub const COMMAND_BYTES_MAX: usize = PROPOSAL_BYTES_MAX + (64 << 10);
 
-/// Largest set of assignments: what a full node is to run. Also of what it is told of services.
+/// Size limit of a node's assignments, and of a mesh update.
 pub const ASSIGNMENTS_BYTES_MAX: usize = 64 << 20;
 
 /// Largest report.
@@ -36,42 +36,41 @@ pub const REPORT_BYTES_MAX: usize = 16 << 20;
 /// Largest description of a node.
 pub const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
 
-/// A command that another manager was asked for. Asked again under the same number it is done once.
+/// A command forwarded to the leader. Retries with the same request id are applied once.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Asked {
-    /// Its number.
+    /// The idempotency key.
     pub request: RequestId,
-    /// What is asked for.
     pub command: Command,
 }
 
-/// What the leader says to it.
+/// The leader's response to a forwarded command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The object was made.
+    /// The object was created.
     Created(Id),
-    /// It is done.
+    /// The command succeeded.
     Done,
-    /// It is not.
+    /// The command failed.
     Refused(CommandError),
 }
 
 impl Answer {
-    /// What a manager answered, for the wire.
+    /// Converts a manager's reply to its wire form.
     #[must_use]
     pub fn new(reply: Result<Reply, CommandError>) -> Self {
         match reply {
             Ok(Reply::Created { id }) => Self::Created(id),
-            // Every manager reads for itself.
+            // Reads are served locally and never forwarded.
             Ok(Reply::Done | Reply::View(_)) => Self::Done,
             Err(error) => Self::Refused(error),
         }
     }
 
-    /// As the manager would have answered itself.
+    /// Converts back to a local manager's reply.
     ///
     /// # Errors
-    /// What the leader refused with.
+    /// The error that the leader returned.
     pub fn into_reply(self) -> Result<Reply, CommandError> {
         match self {
             Self::Created(id) => Ok(Reply::Created { id }),
@@ -94,7 +93,7 @@ fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result
     whole(bytes, limit)?.decode(kind, VERSION).map_err(CodecError::Wire)
 }
 
-/// A command on its way to the leader.
+/// Encodes a command for the leader.
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
@@ -109,10 +108,10 @@ pub fn encode_asked(asked: &Asked, level: u32) -> Result<Vec<u8>, CodecError> {
     encode(Kind::COMMAND, asked, level, COMMAND_BYTES_MAX)
 }
 
-/// A command from another manager.
+/// Decodes a command forwarded by another manager.
 ///
 /// # Errors
-/// When kind, version, length or shape are not what they should be, or the spec in it is none.
+/// When the kind, version, length, structure or contained spec is invalid.
 pub fn decode_asked(bytes: &[u8]) -> Result<Asked, CodecError> {
     let asked: Asked = decode(Kind::COMMAND, bytes, COMMAND_BYTES_MAX)?;
     if asked.request == OWN_REQUEST {
@@ -121,7 +120,7 @@ pub fn decode_asked(bytes: &[u8]) -> Result<Asked, CodecError> {
     Ok(asked)
 }
 
-/// The leader's answer.
+/// Encodes the leader's response.
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
@@ -129,7 +128,7 @@ pub fn encode_answer(answer: &Answer, level: u32) -> Result<Vec<u8>, CodecError>
     encode(Kind::ANSWER, answer, level, COMMAND_BYTES_MAX)
 }
 
-/// The leader's answer.
+/// Decodes the leader's response.
 ///
 /// # Errors
 /// As [`decode_asked`].
@@ -137,7 +136,7 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Answer, CodecError> {
     decode(Kind::ANSWER, bytes, COMMAND_BYTES_MAX)
 }
 
-/// What a worker is to run.
+/// Encodes a worker's assignments.
 ///
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
@@ -145,7 +144,7 @@ pub fn encode_assignments(assignments: &Assignments, level: u32) -> Result<Vec<u
     encode(Kind::ASSIGNMENTS, assignments, level, ASSIGNMENTS_BYTES_MAX)
 }
 
-/// What this worker is to run.
+/// Decodes a worker's assignments.
 ///
 /// # Errors
 /// As [`decode_asked`].
@@ -153,7 +152,7 @@ pub fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
     decode(Kind::ASSIGNMENTS, bytes, ASSIGNMENTS_BYTES_MAX)
 }
 
-/// What a node is told of the cluster's services.
+/// Encodes a mesh update.
 ///
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
@@ -161,7 +160,7 @@ pub fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecEr
     encode(Kind::MESH, update, level, ASSIGNMENTS_BYTES_MAX)
 }
 
-/// What this node is told of the cluster's services.
+/// Decodes a mesh update.
 ///
 /// # Errors
 /// As [`decode_asked`].
@@ -169,7 +168,7 @@ pub fn decode_mesh(bytes: &[u8]) -> Result<mesh::Update, CodecError> {
     decode(Kind::MESH, bytes, ASSIGNMENTS_BYTES_MAX)
 }
 
-/// What a worker saw.
+/// Encodes a worker's report.
 ///
 /// # Errors
 /// When it is longer than [`REPORT_BYTES_MAX`].
@@ -177,7 +176,7 @@ pub fn encode_report(report: &Report, level: u32) -> Result<Vec<u8>, CodecError>
     encode(Kind::REPORT, report, level, REPORT_BYTES_MAX)
 }
 
-/// What a worker saw.
+/// Decodes a worker's report.
 ///
 /// # Errors
 /// As [`decode_asked`].
@@ -185,7 +184,7 @@ pub fn decode_report(bytes: &[u8]) -> Result<Report, CodecError> {
     decode(Kind::REPORT, bytes, REPORT_BYTES_MAX)
 }
 
-/// What this node says of itself, and the newest feature level that this release knows.
+/// Encodes this node's description and the highest feature level that this release supports.
 ///
 /// # Errors
 /// When it is longer than [`DESCRIPTION_BYTES_MAX`].
@@ -205,7 +204,7 @@ fn introduce(
     frame(Kind::DESCRIPTION, DESCRIPTION_VERSION, &message, level, DESCRIPTION_BYTES_MAX)
 }
 
-/// What another node says of itself, and the newest feature level that its release knows.
+/// Decodes a node's description and the highest feature level that it supports.
 ///
 /// # Errors
 /// As [`decode_asked`].
@@ -230,7 +229,7 @@ mod tests {
     use crate::model::service::ServiceSpec;
 
     #[test]
-    fn what_a_node_says_of_itself_is_frozen() {
+    fn description_encoding_is_frozen() {
         let description = sample::node().description;
         let bytes = introduce(&description, 7, 1).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_that_no_user_could_have_given_is_refused() {
+    fn invalid_spec_is_rejected_on_decode() {
         #[derive(Serialize)]
         enum Unchecked {
             CreateService { spec: ServiceSpec },
@@ -261,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_other_kind_is_refused() {
+    fn truncated_padded_or_wrong_kind_messages_are_rejected() {
         let command = Command::Transfer { to: Some(NodeId::new(1)) };
         let bytes = encode_asked(&Asked { request: RequestId::new(4), command }, 1).unwrap();
         for end in 0..bytes.len() {

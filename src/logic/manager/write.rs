@@ -1,4 +1,5 @@
-//! How the leader writes: entries proposed on the planned store, in flight until they are committed.
+//! The leader's write path: proposes entries, applies them to the planned store, and tracks them
+//! until they commit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,18 +20,18 @@ use crate::model::schema;
 use crate::model::service::ServiceSpec;
 use crate::model::wire::{SNAPSHOT_BYTES_MAX, WireError};
 
-/// Bytes of changes that one entry of the manager's own work holds, if it holds more than one.
+/// Size limit of an entry of the manager's own changes. A single change may exceed it.
 pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;
 
-/// Bytes of state above which users may only take away: half of what a snapshot can hold, so that
-/// the managers' own work always finds room.
+/// State size above which users may only free space. It is half the snapshot limit, so the
+/// manager's own writes always fit.
 pub(super) const STATE_BYTES_MAX: u64 = SNAPSHOT_BYTES_MAX as u64 / 2;
 
 const TOO_MUCH: &str = "the cluster holds as much as its managers can keep; remove services, \
     secrets or configs that are not needed any more";
 
 impl Manager {
-    /// Proposes what somebody asked for; answered when it is committed.
+    /// Proposes a client's request. The reply is sent on commit.
     pub(super) fn write_asked(
         &mut self,
         now: Now,
@@ -50,8 +51,8 @@ impl Manager {
         self.propose(now, entry, vec![request])
     }
 
-    /// Proposes the manager's own work, in as many entries as it takes. False when not all of it
-    /// was taken: what is left is seen again at the next look.
+    /// Proposes the manager's own changes, split into entries as needed. Returns false if some were
+    /// not accepted; the next reconcile recomputes those.
     pub(super) fn write_own(&mut self, now: Now, changes: Vec<Change>) -> bool {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -114,11 +115,11 @@ impl Manager {
         Ok(())
     }
 
-    /// Why consensus takes nothing, for the user.
+    /// Converts a Raft proposal error to a user-facing error.
     pub(super) fn not_now(&self, error: ProposeError) -> CommandError {
         match error {
             ProposeError::NotLeader => CommandError::NotLeader { leader: self.raft.leader() },
-            // Who asks is served by the next one.
+            // The client retries with the next leader.
             ProposeError::Transferring => CommandError::NotLeader { leader: None },
             ProposeError::Full => busy(),
             ProposeError::ChangeUnderWay => {
@@ -132,11 +133,11 @@ impl Manager {
         }
     }
 
-    /// Marks the services that a write concerns.
+    /// Marks the services affected by a write as dirty.
     fn touch(&mut self, effect: &Effect) {
         let lead = &mut self.lead;
         match effect {
-            // It may have given addresses back.
+            // The service may have released addresses.
             Effect::Service(service) => {
                 lead.dirty.insert(service.id);
                 lead.dirty.extend(&lead.waiting);
@@ -161,13 +162,13 @@ impl Manager {
                 if cluster.rebalance {
                     lead.rebalance_at.get_or_insert(Time(0));
                 }
-                // What of its history a slot keeps may have changed.
+                // The task history limit may have changed.
                 lead.dirty.extend(lead.planned.services().map(|service| service.id));
             }
             Effect::Network(_) => {
                 lead.dirty.extend(lead.planned.services().map(|service| service.id));
             }
-            // No service's tasks hang on these: a spec names them before it is accepted.
+            // No task waits for these: they must exist before a spec that names them is accepted.
             Effect::Secret(_) | Effect::Config(_) => {}
             // A volume claim may have changed.
             Effect::Resource(_) | Effect::Remove(ObjectId::Resource(_)) => {
@@ -184,7 +185,8 @@ impl Manager {
 }
 
 impl Manager {
-    /// A node came, changed or went: what is there, what is everywhere and what waits is looked at.
+    /// Handles an added, changed or removed node: marks services with tasks on it, global services
+    /// and waiting services as dirty.
     pub(super) fn node_changed(&mut self, id: NodeId) {
         let lead = &mut self.lead;
         lead.roles_at = Some(Time(0));
@@ -193,7 +195,7 @@ impl Manager {
     }
 }
 
-/// Swarm's refusal to lose a manager that is needed.
+/// Swarm's error for a removal that would lose quorum.
 pub(super) const LOSS_OF_QUORUM: &str = "rpc error: code = FailedPrecondition desc = can't remove \
     member from the raft: this would result in a loss of quorum";
 
@@ -201,13 +203,13 @@ fn busy() -> CommandError {
     CommandError::Busy("too many changes wait for the disk; try again in a moment".to_owned())
 }
 
-/// Every service that has an object or a task: one may be gone while its tasks are still there.
+/// All service ids in the store, including removed services that still have tasks.
 pub(super) fn all_services(store: &Store) -> BTreeSet<ServiceId> {
     let services = store.services().map(|service| service.id);
     services.chain(store.tasks().map(|task| task.service)).collect()
 }
 
-/// The answer that a result stands for.
+/// Converts an apply result to a reply.
 pub(super) fn reply(result: ApplyResult) -> Result<Reply, CommandError> {
     match result {
         ApplyResult::Done => Ok(Reply::Done),
@@ -216,7 +218,7 @@ pub(super) fn reply(result: ApplyResult) -> Result<Reply, CommandError> {
     }
 }
 
-/// How many bytes a change takes, and a few more.
+/// A slight overestimate of a change's encoded size.
 fn size(change: &Change) -> usize {
     64 + encoded(change)
 }
@@ -239,7 +241,7 @@ mod tests {
     use crate::model::object::Object;
 
     #[test]
-    fn a_change_counts_with_all_that_it_holds() {
+    fn change_size_includes_its_payload() {
         let mut task = fixture::task(1, 2);
         task.service_labels.insert("note".to_owned(), "x".repeat(5_000));
         let change = Change::Put(Object::Task(Box::new(task)));

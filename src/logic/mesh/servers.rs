@@ -1,13 +1,13 @@
-//! Which name servers a node asks for a task whose service has chosen some.
+//! Selects the upstream name servers for a task whose service configures its own.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::model::network::Network;
 use crate::model::service::Dns;
 
-/// The servers that the node's resolver asks for the task, in the service's order; those with IPv6
-/// addresses no task could reach. None where one of them only the task itself may ask: it runs in the
-/// container, or is a task on one of its own `networks`.
+/// The servers that the node's resolver queries for the task, in the service's order. IPv6 servers
+/// are skipped because no task can reach them. Empty if any server is reachable only by the task
+/// itself: inside the container, or on one of its `networks`.
 #[must_use]
 pub fn name_servers<'a>(
     dns: Option<&Dns>,
@@ -31,7 +31,7 @@ mod tests {
     use crate::model::network::Subnet;
 
     #[test]
-    fn a_node_asks_the_servers_that_are_no_tasks() {
+    fn resolver_uses_only_external_ipv4_servers() {
         let subnet = Subnet { base: [10, 0, 1, 0].into(), prefix: 24 };
         let network = Network::new(NetworkId::new(1), "front".to_owned(), subnet);
         let lan = ["192.0.2.8", "192.0.2.7"];

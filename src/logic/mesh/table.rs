@@ -1,4 +1,4 @@
-//! The proxy's table of one node: its own tasks by its own word, all others by the leader's.
+//! Builds a node's proxy route table from local task state and the leader's mesh records.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,24 +19,23 @@ use crate::model::task::{Address, Task};
 pub struct Local {
     /// As it was assigned.
     pub task: Arc<Task>,
-    /// The task that the other nodes know of it: itself, or the one that it succeeded without a
-    /// manager.
+    /// The id that other nodes know it by: its own, or that of the task it replaced while
+    /// disconnected.
     pub known: TaskId,
     /// The ports that it holds.
     pub ports: Vec<Published>,
-    /// Its addresses on networks whose tasks reach each other, while its container runs, and the
-    /// names of these networks.
+    /// Its overlay addresses with their network names, while its container runs.
     pub attached: Vec<(Address, String)>,
-    /// It has a way to the outside.
+    /// The task has external connectivity.
     pub outside: bool,
-    /// Its service's own name servers, which the resolver asks for it.
+    /// The service's custom name servers, which the resolver queries for it.
     pub servers: Vec<Ipv4Addr>,
     /// It is in rotation: connections may go to it.
     pub serves: bool,
 }
 
 impl PartialEq for Local {
-    /// Whether the same table follows from both.
+    /// Whether both produce the same table.
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.task, &other.task)
             && self.known == other.known
@@ -57,13 +56,13 @@ struct Service {
     backends: Vec<Backend>,
 }
 
-/// A table in the making. What does not fit is left out.
+/// A table under construction. Routes that do not fit are omitted.
 struct Draft {
     table: RouteTable,
     left_out: Option<BadRoute>,
 }
 
-/// The table of the node `own`, which has these links, and the first of what did not fit into it.
+/// Builds the table of node `own`. Also returns the error for the first route that did not fit.
 #[must_use]
 pub fn table(
     own: NodeId,
@@ -72,7 +71,7 @@ pub fn table(
     facts: &Facts,
 ) -> (RouteTable, Option<BadRoute>) {
     let mut draft = Draft { table: RouteTable::new(), left_out: None };
-    // First: where there is no room for all, what is left still leads somewhere.
+    // Peers go first, so the remaining routes still work if the table overflows.
     draft.peers(own, facts);
     draft.listeners(own, links, locals, facts);
     draft.overlay(own, locals, facts);
@@ -83,7 +82,7 @@ pub fn table(
     (draft.table, draft.left_out)
 }
 
-/// Who has a number at an address, and the port of its tasks behind it.
+/// The service that owns a listen address, and its target port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Owner {
     key: ListenKey,
@@ -91,16 +90,16 @@ struct Owner {
     target: u16,
 }
 
-/// Published ports in the making.
+/// Published ports under construction.
 struct Ports<'a> {
     links: &'a Links,
     listeners: BTreeMap<ListenKey, Listener>,
-    /// Whose a number is now, and where. Tasks that a service has published it for before may still run.
+    /// The current owners of each port number. Tasks of a previous owner may still be running.
     owners: BTreeMap<(u16, Protocol), Vec<Owner>>,
 }
 
 impl Ports<'_> {
-    /// A service's port, whether it has tasks or not.
+    /// Claims a service's port, even if the service has no tasks.
     fn own(&mut self, service: ServiceId, port: &Published) {
         for key in port.keys(self.links) {
             self.claim(key, service, port.target);
@@ -116,9 +115,9 @@ impl Ports<'_> {
         }
     }
 
-    /// Where clients of a task's port come in: at what its service has of that number now, perhaps on other
-    /// addresses than before; nowhere where another one has it, or where it would show what was meant for
-    /// fewer clients.
+    /// The listen addresses that lead to a task's port: those that its service now has for that
+    /// number, which may have changed. Empty if another service owns the port, or if this would
+    /// expose a port meant for fewer clients.
     fn entries(&mut self, key: ListenKey, service: ServiceId, target: u16) -> Vec<ListenKey> {
         let owners = self.owners.get(&(key.port, key.protocol)).into_iter().flatten();
         let near: Vec<Owner> = owners.filter(|owner| owner.key.overlaps(&key)).copied().collect();
@@ -130,7 +129,7 @@ impl Ports<'_> {
         near.into_iter().filter(own).map(|owner| owner.key).collect()
     }
 
-    /// A port of a task, and the task where it is in rotation.
+    /// Adds a task's port, and its backend if the task is in rotation.
     fn join(&mut self, service: ServiceId, port: &Published, backend: Option<Backend>) {
         let mut keys: Vec<ListenKey> = port.keys(self.links).collect();
         let here = backend.is_some_and(|backend| backend.node.is_none());
@@ -140,7 +139,7 @@ impl Ports<'_> {
         for key in keys {
             for key in self.entries(key, service, port.target) {
                 let backends = &mut self.listen(key, port).backends;
-                // One number on two addresses of other nodes is the same listener here.
+                // The same port on two addresses of other nodes maps to one listener here.
                 let last = backends.last().map(|last| last.task);
                 backends.extend(backend.filter(|backend| last != Some(backend.task)));
             }
@@ -161,7 +160,7 @@ impl Draft {
         }
     }
 
-    /// Where the other nodes are.
+    /// Adds the addresses of the other nodes.
     fn peers(&mut self, own: NodeId, facts: &Facts) {
         for fact in facts.nodes() {
             if let Fact::Node { node, address } = fact
@@ -177,7 +176,7 @@ impl Draft {
     fn listeners(&mut self, own: NodeId, links: &Links, locals: &[Local], facts: &Facts) {
         let (listeners, owners) = (BTreeMap::new(), BTreeMap::new());
         let mut all = Ports { links, listeners, owners };
-        // Whom the tasks see, the service says: its old tasks were told something else, perhaps.
+        // The service's source setting wins over that of its older tasks.
         for fact in facts.iter() {
             if let Fact::Service { service, ports, .. } = fact {
                 ports.iter().for_each(|port| all.own(*service, port));
@@ -186,7 +185,7 @@ impl Draft {
         for Local { task, known, ports, serves, outside, .. } in locals {
             let lease = task.addresses.first().filter(|_| *serves);
             let mut ports = ports.clone();
-            // It has no way to answer anybody but its gateway.
+            // Without external connectivity, the task can reply only to its gateway.
             let near = ports.iter_mut().filter(|port| !outside && port.source == Source::Client);
             near.for_each(|port| port.source = Source::Gateway);
             for port in &ports {
@@ -207,7 +206,7 @@ impl Draft {
             }
         }
         for mut listener in all.listeners.into_values() {
-            // Own tasks come first, so these are never left out for others.
+            // Local tasks come first, so truncation drops remote ones first.
             listener.backends.truncate(BACKENDS_MAX);
             if let Err(err) = self.table.insert(listener) {
                 self.left_out.get_or_insert(err);
@@ -215,7 +214,7 @@ impl Draft {
         }
     }
 
-    /// What tasks reach of each other.
+    /// Adds overlay routes and DNS names.
     fn overlay(&mut self, own: NodeId, locals: &[Local], facts: &Facts) {
         let mut services: BTreeMap<(NetworkId, ServiceId), Service> = BTreeMap::new();
         let mut names = Names::default();
@@ -232,7 +231,7 @@ impl Draft {
             for (Address { network, address }, name) in attached {
                 names.add(*network, &format!("{NETWORK}{name}"), &[]);
                 let service = services.entry((*network, task.service)).or_insert_with(|| {
-                    // No leader has told of it in this run: the task knows the names, too.
+                    // No record from a leader yet: take the names from the task.
                     let all = task.spec.networks.iter().filter(|it| it.network == *network);
                     let aliases = all.flat_map(|it| it.aliases.clone()).collect();
                     Service { name: task.service_name.to_string(), aliases, ..Service::default() }
@@ -288,7 +287,7 @@ impl Draft {
     }
 }
 
-/// Where a task is on a network.
+/// A task's location on a network.
 struct Place {
     network: NetworkId,
     address: Ipv4Addr,
@@ -296,7 +295,7 @@ struct Place {
     node: Option<NodeId>,
 }
 
-/// What each name stands for. Two services may have the same alias: it stands for both.
+/// DNS names and their addresses. An alias shared by two services resolves to both.
 #[derive(Default)]
 struct Names(BTreeMap<(NetworkId, String), Vec<Ipv4Addr>>);
 
@@ -307,8 +306,8 @@ impl Names {
         }
     }
 
-    /// Docker's name of a container (of service, slot or node, and task) and its id, which it has for its
-    /// host's name unless its service gives it another one.
+    /// Adds Docker's container name (service, slot or node, task) and the short id, which is the
+    /// default hostname.
     fn container(&mut self, place: &Place, service: &Service, slot: u64, node: NodeId) {
         let Place { network, address, task, .. } = place;
         if service.name.is_empty() {
@@ -322,7 +321,7 @@ impl Names {
         self.add(*network, &task.short(), &[*address]);
     }
 
-    /// A service without a running task has its names, too: they stand for nothing.
+    /// Adds a service's names. They exist even if no task runs.
     fn service(&mut self, network: NetworkId, service: &Service) {
         if service.name.is_empty() {
             return;
@@ -333,7 +332,7 @@ impl Names {
         };
         let tasks: Vec<Ipv4Addr> = service.backends.iter().filter_map(v4).collect();
         let addresses = service.vip.map_or_else(|| tasks.clone(), |vip| vec![vip]);
-        // Names that begin so mean something to the resolver.
+        // This prefix is reserved for the resolver.
         let aliases = service.aliases.iter().filter(|alias| !alias.starts_with(NETWORK));
         for name in std::iter::once(&service.name).chain(aliases) {
             self.add(network, &format!("tasks.{name}"), &tasks);

@@ -1,4 +1,4 @@
-//! The proxy's table that follows from own tasks and from what the leader tells.
+//! Tests of the proxy table built from local tasks and mesh records.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -131,7 +131,8 @@ fn a_published_port_is_held_by_every_node() {
             node 2 192.168.0.2:7947
         "#]],
     );
-    // Of its own tasks a node believes only itself: 5 has ended here, and 4 is not known to serve yet.
+    // Local state wins for local tasks: 5 has exited here, and the leader does not know yet that 4
+    // serves.
     let told = [(3, 2), (5, 1)].map(|(id, on)| task(INGRESS, id, on, true, &[80]));
     let put = [node(2), web()].into_iter().chain(told).collect();
     check(
@@ -178,13 +179,13 @@ fn a_port_on_another_nodes_address_is_not_held_here() {
             on([192, 168, 1, 5], PublishMode::Ingress, 80),
             on([192, 168, 1, 9], PublishMode::Ingress, 81),
             on([127, 0, 0, 2], PublishMode::Ingress, 82),
-            // That is each of them.
+            // The wildcard matches every address.
             on([0, 0, 0, 0], PublishMode::Ingress, 84),
-            // The task came here for it: that it cannot be had is its error.
+            // A host-mode port is kept, so that the bind failure becomes the task's error.
             on([192, 168, 1, 9], PublishMode::Host, 83),
         ];
     }
-    // The node that has the address passes on what a task here is to get.
+    // The node that has the address forwards connections to the task here.
     let mut here = local(5, true, &[], false);
     here.ports = [9, 10].map(|last| on([192, 168, 1, last], PublishMode::Ingress, 81)).to_vec();
     check(
@@ -219,7 +220,7 @@ fn a_port_leads_to_the_service_that_publishes_it_now() {
 
 /// While an update narrows a port, or widens it, both kinds of task run.
 #[test]
-fn tasks_with_a_port_elsewhere_before_are_behind_what_their_service_has_now() {
+fn old_tasks_serve_the_current_listen_address() {
     let on = |ip: Option<[u8; 4]>| {
         let port = Port { host_ip: ip.map(Into::into), ..fixture::port(80, PublishMode::Ingress) };
         Published::new(&port, 80)
@@ -240,14 +241,14 @@ fn tasks_with_a_port_elsewhere_before_are_behind_what_their_service_has_now() {
         });
         check(&tasks, vec![web], &shown);
     }
-    // What was there for this node alone is not shown to all.
+    // A loopback-only port must not be exposed to everyone.
     let mut before = local(5, true, &[], false);
     before.ports = vec![Published { target: 8080, ..on(narrow) }];
     check(&[before], vec![service(INGRESS, 1, "web", 0, &[80])], &expect![["80/tcp:\n"]]);
 }
 
 #[test]
-fn a_nodes_own_port_is_not_mixed_with_another_services() {
+fn host_port_does_not_join_another_services_listener() {
     let own = |outside| {
         let mut task = local(5, true, &[80], false);
         task.outside = outside;
@@ -257,7 +258,7 @@ fn a_nodes_own_port_is_not_mixed_with_another_services() {
     };
     let green = service(INGRESS, 2, "green", 0, &[80]);
     check(&[own(true)], vec![green], &expect![["80/tcp:\n"]]);
-    // Who has no way to the outside answers its gateway alone.
+    // A task without external connectivity can reply only to its gateway.
     for (outside, source) in [(true, Source::Client), (false, Source::Gateway)] {
         let (table, _) = table(OWN, &links(), &[own(outside)], &Facts::default());
         assert_eq!(table.listeners().next().map(|it| it.source), Some(source));
@@ -265,7 +266,7 @@ fn a_nodes_own_port_is_not_mixed_with_another_services() {
 }
 
 #[test]
-fn other_nodes_find_a_task_that_its_node_has_restarted_by_the_one_they_know() {
+fn locally_restarted_task_is_routed_by_its_known_id() {
     let mut restarted = local(5, true, &[80], true);
     restarted.known = TaskId::new(4);
     restarted.outside = false;
@@ -288,7 +289,7 @@ fn other_nodes_find_a_task_that_its_node_has_restarted_by_the_one_they_know() {
 }
 
 #[test]
-fn no_alias_changes_what_a_task_asks() {
+fn aliases_cannot_override_resolver_settings() {
     let servers = vec![[192, 0, 2, 8].into(), [192, 0, 2, 7].into()];
     let own = Local { servers, ..local(5, true, &[], true) };
     let mut other = service(NET, 9, "other", 0, &[]);
@@ -302,7 +303,7 @@ fn no_alias_changes_what_a_task_asks() {
 }
 
 #[test]
-fn what_tasks_reach_of_each_other_on_a_network() {
+fn overlay_routes_and_names() {
     let others = [task(NET, 3, 2, true, &[]), task(NET, 4, 2, false, &[])];
     let put: Vec<Fact> =
         [node(2), service(NET, 1, "Web", 99, &[])].into_iter().chain(others).collect();
@@ -328,7 +329,7 @@ fn what_tasks_reach_of_each_other_on_a_network() {
             node 2 192.168.0.2:7947
         "#]],
     );
-    // By names only.
+    // Without a virtual IP.
     let put = vec![service(NET, 1, "web", 0, &[]), task(NET, 3, 2, true, &[])];
     check(
         &[],
@@ -343,7 +344,7 @@ fn what_tasks_reach_of_each_other_on_a_network() {
             name web.3.0000000000000000000000003: [10.0.1.3]
         "#]],
     );
-    // No leader has told anything.
+    // No records from a leader.
     check(
         &[local(5, true, &[], true)],
         Vec::new(),
@@ -382,7 +383,7 @@ fn own_tasks_are_never_left_out_for_others() {
 }
 
 #[test]
-fn the_ways_to_other_nodes_are_never_left_out_for_what_is_there() {
+fn peer_routes_survive_table_overflow() {
     let many = (0..=u32::try_from(OVERLAY_MAX).unwrap()).map(|n| Fact::Task {
         network: NET,
         task: TaskId::new(u128::from(n)),
@@ -400,7 +401,7 @@ fn the_ways_to_other_nodes_are_never_left_out_for_what_is_there() {
 }
 
 #[test]
-fn what_changed_is_taken_in() {
+fn incremental_and_complete_updates_apply() {
     let mut known =
         facts(vec![node(2), service(NET, 1, "web", 9, &[]), task(INGRESS, 3, 2, true, &[80])]);
     let gone = vec![node(2).key()];
@@ -410,9 +411,9 @@ fn what_changed_is_taken_in() {
     assert_eq!(known, Facts::default());
 }
 
-/// A difference means that nodes of two releases cannot tell each other of services: make a new version.
+/// A difference breaks mesh updates between releases: add a new message version instead.
 #[test]
-fn the_frozen_bytes_of_an_update() {
+fn update_encoding_is_frozen() {
     let update = Update {
         complete: true,
         left: vec![NET],

@@ -1,12 +1,11 @@
-//! Taking over what a worker did while no manager heard of it.
+//! Adopts tasks that a worker restarted while it was disconnected.
 //!
-//! A worker that is cut off follows the restart policy by itself: a task that ends there gets a
-//! successor in its slot, with its address, and an id that both sides would give it
-//! ([`TaskId::successor`]). When the worker is back it tells of the whole chain. Where the first
-//! of it still has the slot, its ancestors become the slot's history and the newest the slot's
-//! task, with the address. Where it has not, because a replacement runs or the slot is no more,
-//! nothing of the chain is wanted: the worker sees that on its base, stops all of it, and tells
-//! when the base's address is free.
+//! A disconnected worker applies the restart policy itself. A task that exits gets a successor with
+//! the same slot and address and a deterministic id ([`TaskId::successor`]). On reconnect the
+//! worker reports the whole chain. If the base task still owns the slot, the newest task takes over
+//! the slot and the address, and the others become history. If the slot was refilled or removed,
+//! the chain is rejected: the worker sees this in the base's desired state, stops the chain, and
+//! reports when the address is free.
 
 use super::draft::Draft;
 use crate::base::id::TaskId;
@@ -14,23 +13,23 @@ use crate::logic::worker::CHAIN_MAX;
 use crate::model::object::Meta;
 use crate::model::task::{Task, TaskState, TaskStatus};
 
-/// What is said of a task of which its worker has nothing left.
+/// The error for a task whose final status the worker has lost.
 const UNKNOWN_END: &str = "how it ended is not known any more";
 
-/// What a worker made of one task by itself.
+/// The successors that a worker created for one task on its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
     /// The task that the managers know.
     pub base: TaskId,
-    /// How that one ended; `None` when the worker does not know any more.
+    /// The base's final status; `None` if the worker has lost it.
     pub status: Option<TaskStatus>,
-    /// Its successors that have ended, too, oldest first; the worker keeps the last few.
+    /// Successors that have also exited, oldest first. The worker keeps only the last few.
     pub ended: Vec<(TaskId, TaskStatus)>,
-    /// The newest one.
+    /// The newest successor.
     pub last: (TaskId, TaskStatus),
 }
 
-/// Puts a chain into the store, once; false when nothing of it is wanted. It may be told again.
+/// Stores a chain. Idempotent. Returns false if the chain is rejected.
 pub fn adopt(draft: &mut Draft<'_>, chain: &Chain) -> bool {
     let (id, status) = &chain.last;
     if draft.task(*id).is_some() {
@@ -50,10 +49,10 @@ pub fn adopt(draft: &mut Draft<'_>, chain: &Chain) -> bool {
         not_before: None,
         ..base.clone()
     };
-    // Everything before that is the managers' to tell.
+    // Only managers may set earlier states.
     last.status.state = last.status.state.max(TaskState::Assigned);
     let mut before = base.id;
-    // An honest worker tells no more, and no task that is there.
+    // A well-behaved worker sends neither longer chains nor existing tasks.
     let skipped = chain.ended.len().saturating_sub(CHAIN_MAX);
     for (id, status) in &chain.ended[skipped..] {
         if draft.task(*id).is_some() {
@@ -80,7 +79,7 @@ pub fn adopt(draft: &mut Draft<'_>, chain: &Chain) -> bool {
     true
 }
 
-/// The task as one that has ended and holds nothing.
+/// Turns a task into a history entry that holds no resources.
 fn history(mut task: Task) -> Task {
     task.desired = task.desired.max(TaskState::Shutdown);
     task.addresses.clear();
@@ -88,7 +87,7 @@ fn history(mut task: Task) -> Task {
     task
 }
 
-/// Whether a task that runs elsewhere has the slot.
+/// Whether a running replacement owns the slot.
 fn is_replaced(draft: &Draft<'_>, base: &Task) -> bool {
     let Some(service) = draft.store.service(base.service) else { return true };
     let keeps = |other: &Task| {

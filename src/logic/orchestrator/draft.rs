@@ -1,7 +1,7 @@
-//! A working copy of one service's tasks: reads see the store with the draft's own writes on top.
+//! A transaction over one service's tasks: reads see the store plus the transaction's own writes.
 //!
-//! Not here: any decision. A draft that changed nothing gives no changes. Nodes are gone through
-//! only when a task needs one; what is asked of all slots at once is kept until something changes.
+//! It makes no decisions, and yields no changes if nothing differs. Nodes are scanned only when a
+//! task needs one. The slot index is cached until a task changes.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use crate::model::service::{Labels, Mode, Service};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::{self, NodeVolume, VolumeRecord};
 
-/// One place for a task of a service: a slot number, or a node in a global service.
+/// Identifies a task's slot: a number, or a node in a global service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlotKey {
     /// Of a replicated service.
@@ -32,7 +32,7 @@ pub enum SlotKey {
     Node(NodeId),
 }
 
-/// The tasks of the service by place, oldest first.
+/// The service's tasks by slot, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     /// Without those that are to be removed.
@@ -41,7 +41,7 @@ pub(super) struct Slots {
     pub(super) leaving: BTreeMap<SlotKey, Vec<TaskId>>,
 }
 
-/// The working copy.
+/// A transaction on the store.
 #[derive(Debug)]
 pub struct Draft<'a> {
     pub(super) store: &'a Store,
@@ -50,7 +50,7 @@ pub struct Draft<'a> {
     last_heard: Option<&'a BTreeMap<NodeId, Time>>,
     deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
     rng: &'a mut Rng,
-    /// Index of the entry that the draft becomes.
+    /// Index of the log entry that this transaction becomes.
     pub(super) index: u64,
     /// `None`: removed.
     tasks: BTreeMap<TaskId, Option<Task>>,
@@ -59,12 +59,12 @@ pub struct Draft<'a> {
     volumes: BTreeMap<String, VolumeRecord>,
     nodes: Option<Overlay<'a>>,
     pub(super) picker: Picker,
-    /// Until a task is changed.
+    /// Cached until a task changes.
     slots: Option<Rc<Slots>>,
 }
 
 impl<'a> Draft<'a> {
-    /// Nothing changed yet. The nodes follow the store.
+    /// Starts an empty transaction. `nodes` must match `store`.
     pub fn new(store: &'a Store, nodes: &'a Nodes, rng: &'a mut Rng, now: Now) -> Self {
         Self {
             store,
@@ -83,8 +83,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// When each node was last heard of. For one that is not in it, or without this, the time when
-    /// it was first seen to be down counts: that is later, so it is safe, too.
+    /// Sets each node's last contact time. The fallback is the time when the node was first seen
+    /// down, which is later and therefore safe.
     #[must_use]
     pub const fn with_last_heard(mut self, last_heard: &'a BTreeMap<NodeId, Time>) -> Self {
         self.last_heard = Some(last_heard);
@@ -114,12 +114,12 @@ impl<'a> Draft<'a> {
         self.last_heard.and_then(|heard| heard.get(&node).copied())
     }
 
-    /// Whether a node is heard of.
+    /// The node's liveness state.
     pub(super) fn state(&self, node: NodeId) -> NodeState {
         self.table.state(node)
     }
 
-    /// Whether the task's node is known to be gone.
+    /// Whether the task is assigned to a node that is down.
     pub(super) fn is_lost(&self, task: &Task) -> bool {
         let placed = task.status.state >= TaskState::Assigned;
         placed && task.node.is_some_and(|node| self.state(node) == NodeState::Down)
@@ -129,12 +129,12 @@ impl<'a> Draft<'a> {
         self.service = Some(service);
     }
 
-    /// The service that is worked on.
+    /// The service being reconciled.
     pub(super) fn service(&self) -> &Service {
         self.service.as_ref().expect("reconcile sets the service first")
     }
 
-    /// The service of a task, also in a draft that works on no particular service.
+    /// A task's service, even if the transaction has no current service.
     pub(super) fn service_of(&self, task: &Task) -> Option<&Service> {
         let own = self.service.as_ref().filter(|service| service.id == task.service);
         own.or_else(|| self.store.service(task.service).map(AsRef::as_ref))
@@ -144,7 +144,7 @@ impl<'a> Draft<'a> {
         self.service.as_mut().expect("reconcile sets the service first")
     }
 
-    /// A task as the draft has it.
+    /// Reads a task, including uncommitted changes.
     #[must_use]
     pub fn task(&self, id: TaskId) -> Option<&Task> {
         match self.tasks.get(&id) {
@@ -153,7 +153,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// A task to be changed.
+    /// Returns a task for modification.
     pub fn edit(&mut self, id: TaskId) -> Option<&mut Task> {
         let store = self.store;
         self.slots = None;
@@ -163,7 +163,7 @@ impl<'a> Draft<'a> {
             .as_mut()
     }
 
-    /// Sets how far a task may go; it never goes back.
+    /// Advances a task's desired state; never lowers it.
     pub(super) fn want(&mut self, id: TaskId, desired: TaskState) {
         if self.task(id).is_some_and(|task| task.desired < desired)
             && let Some(task) = self.edit(id)
@@ -172,9 +172,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Whether the service wants another task than this one, or has it elsewhere: another placement
-    /// alone makes a task outdated only where its node does not fulfil it (swarmkit
-    /// `orchestrator.IsTaskDirty`).
+    /// Whether the task must be replaced. A placement change alone counts only if the task's node
+    /// no longer satisfies it (swarmkit `orchestrator.IsTaskDirty`).
     pub(super) fn is_outdated(&self, task: &Task) -> bool {
         let service = self.service();
         if task.is_outdated(service) {
@@ -182,11 +181,11 @@ impl<'a> Draft<'a> {
         }
         let (mine, wanted) = (&task.spec.placement, &service.spec.task.placement);
         if task.status.state < TaskState::Assigned {
-            // It waits for a node that nobody asks for any more.
+            // An unassigned task would wait on a stale placement.
             return mine != wanted;
         }
         let wanted = &wanted.constraints;
-        // A global service looks at the constraints of each node by itself.
+        // Global services check constraints per node.
         if service.spec.mode.is_global() || &mine.constraints == wanted {
             return false;
         }
@@ -194,17 +193,16 @@ impl<'a> Draft<'a> {
         node.is_some_and(|node| !fulfils(node, wanted))
     }
 
-    /// How far a task of the service may go by itself.
+    /// The desired state of a started task: `Complete` for jobs, otherwise `Running`.
     pub(super) fn furthest(&self) -> TaskState {
         if self.service().spec.mode.is_job() { TaskState::Complete } else { TaskState::Running }
     }
 
-    /// Puts a task in, whole.
+    /// Inserts or replaces a task.
     pub(super) fn insert(&mut self, task: Task) {
         self.put(task.id, Some(task));
     }
 
-    /// Takes a task out of the store.
     pub(super) fn remove(&mut self, id: TaskId) {
         self.put(id, None);
     }
@@ -256,7 +254,7 @@ impl<'a> Draft<'a> {
         Rc::clone(self.slots.insert(Rc::new(slots)))
     }
 
-    /// A new task of the service in a slot. With a delay it waits in `Ready`.
+    /// Creates a task in a slot. With a delay it waits in `Ready`.
     pub(super) fn create(&mut self, key: SlotKey, desired: TaskState, delay: Span) -> TaskId {
         let task = self.new_task(key, desired, delay);
         let id = task.id;
@@ -264,7 +262,7 @@ impl<'a> Draft<'a> {
         id
     }
 
-    /// The same, not in the draft.
+    /// Builds a task without inserting it.
     pub(super) fn new_task(&mut self, key: SlotKey, desired: TaskState, delay: Span) -> Task {
         let id = TaskId::new(self.rng.next_u128());
         let (wall, service) = (self.now.wall, self.service());
@@ -293,8 +291,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The nodes with the draft's tasks on them, as they were when this was first asked, or tasks
-    /// were placed.
+    /// The nodes with this transaction's tasks applied, as of the first call, plus later
+    /// placements.
     pub(super) fn nodes(&mut self) -> &mut Overlay<'a> {
         let (table, tasks, wall) = (self.table, &self.tasks, self.now.wall);
         self.nodes.get_or_insert_with(|| {
@@ -324,8 +322,8 @@ impl<'a> Draft<'a> {
         self.volumes.insert(name.to_owned(), record);
     }
 
-    /// Drops the tasks to be removed of which a worker holds nothing but perhaps a log, and those
-    /// that no worker was told of and that are not wanted any more.
+    /// Deletes tasks marked for removal of which the worker holds at most a log, and undesired
+    /// tasks that were never assigned.
     pub(super) fn finish_removed(&mut self, service: ServiceId) {
         for id in self.tasks_of(service) {
             let gone = self.task(id).is_some_and(|task| {
@@ -339,7 +337,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Gives a task up whose node will not tell of it any more; what it held is free again.
+    /// Orphans a task whose node will no longer report on it, and releases its addresses.
     pub(super) fn orphan(&mut self, id: TaskId) {
         let wall = self.now.wall;
         let held = |task: &Task| !task.status.state.is_terminal() || !task.addresses.is_empty();
@@ -353,7 +351,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// What is to be written: volume claims, the service, then tasks, without what is as it was.
+    /// The changes to write: volume claims, the service, then tasks. Unchanged objects are omitted.
     /// The changes may be split over several entries, and a claim must not come after its task.
     #[must_use]
     pub fn into_changes(self) -> Vec<Change> {
@@ -401,13 +399,12 @@ pub(super) fn fulfils(node: &Node, constraints: &[String]) -> bool {
     constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
 }
 
-/// The order in which tasks of a slot were made; those of an older spec are older whatever the
-/// wall clock did in between.
+/// Sort key for creation order. The spec version comes first because the wall clock can jump.
 pub(super) fn age(task: &Task) -> (u64, Wall, Option<Wall>) {
     (task.spec_version, task.meta.created, task.not_before)
 }
 
-/// A status without anything special.
+/// A status with no error, pid, exit code or ports.
 pub(crate) fn status(state: TaskState, timestamp: Wall, message: &str) -> TaskStatus {
     TaskStatus {
         state,

@@ -1,7 +1,7 @@
 //! Global services: one task on every node that may run it.
 //!
-//! A node that is down keeps its task, unless that is outdated: it has nowhere else to go, and may
-//! still run when the node is back.
+//! A down node keeps its task unless the task is outdated: it cannot move, and may still be running
+//! when the node returns.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::model::node::{Availability, Node, NodeState};
 use crate::model::service::TaskSpec;
 use crate::model::task::{Task, TaskState};
 
-/// One task on each eligible node; on others none is wanted.
+/// Ensures one task on each eligible node, and shuts down tasks on the others.
 pub(super) fn spread(draft: &mut Draft<'_>) {
     remove_gone(draft);
     let slots = draft.slots();
@@ -34,7 +34,7 @@ pub(super) fn spread(draft: &mut Draft<'_>) {
                     draft.want(*id, TaskState::Shutdown);
                 }
             }
-            // The node was not eligible for a while: what was there was asked to stop.
+            // The node was temporarily ineligible, and its task was shut down.
             (true, Some(ids)) if open && stopped(draft, ids) => {
                 draft.create(key, TaskState::Ready, Span::ZERO);
             }
@@ -43,7 +43,7 @@ pub(super) fn spread(draft: &mut Draft<'_>) {
     }
 }
 
-/// Nothing is wanted on nodes that are no more.
+/// Removes tasks on nodes that no longer exist.
 pub(super) fn remove_gone(draft: &mut Draft<'_>) {
     let slots = draft.slots();
     for (key, ids) in &slots.held {
@@ -85,14 +85,13 @@ fn is_eligible(draft: &mut Draft<'_>, node: NodeId, spec: &TaskSpec) -> bool {
     draft.nodes().eligible(node, &any_platform)
 }
 
-/// A task of the service that is never written: what the eligibility of a node depends on is in
-/// its spec.
+/// A throwaway task whose spec is used to check node eligibility.
 fn probe(draft: &mut Draft<'_>) -> Task {
     draft.new_task(SlotKey::Slot(0), TaskState::Running, Span::ZERO)
 }
 
-/// None of them is wanted, and the last one ended because it was asked to, or by itself in the
-/// middle of that: then the policy still wants a successor, and none was made.
+/// Whether the slot needs a new task: none is desired, and the last one was shut down, or exited
+/// during shutdown and the restart policy calls for a successor.
 fn stopped(draft: &Draft<'_>, ids: &[TaskId]) -> bool {
     let tasks = || ids.iter().filter_map(|id| draft.task(*id));
     let asked = |task: &Task| match task.status.state {

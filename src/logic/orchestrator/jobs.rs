@@ -1,9 +1,9 @@
 //! Jobs: tasks that run to completion, counted by runs (swarmkit `orchestrator/jobs`).
 //!
-//! Every update of a job's service begins a new run: its tasks carry the run's number. A slot is
-//! done with when one of the run's tasks there has completed. A task that failed is followed as
-//! the restart policy says, where `any` means `on-failure`; a slot whose policy is exhausted stays
-//! empty until the next run (Swarm would begin it anew without end).
+//! Every update of a job starts a new run, whose number its tasks carry. A slot is done once a task
+//! of the run has completed in it. Failed tasks follow the restart policy, where `any` means
+//! `on-failure`. A slot that exhausts the policy stays empty until the next run (Swarm would
+//! restart it forever).
 //!
 //! **Invariant:** of a replicated job's run, at most `max_concurrent` slots hold a wanted,
 //! unfinished task, and every slot is below `total`.
@@ -17,20 +17,20 @@ use crate::base::time::{Span, Wall};
 use crate::model::service::{JobStatus, Mode, RestartCondition, Service};
 use crate::model::task::{Task, TaskState};
 
-/// The status of a service of this mode when it is made, or when its spec is written again: that
-/// begins a job's next run.
+/// The job status after a service is created or updated, which starts the next run. `None` for
+/// other modes.
 #[must_use]
 pub fn next_run(mode: Mode, last: Option<JobStatus>, now: Wall) -> Option<JobStatus> {
     let iteration = last.map_or(0, |last| last.iteration + 1);
     mode.is_job().then_some(JobStatus { iteration, last_execution: now })
 }
 
-/// The run that a job's new tasks are of; 0 for other services.
+/// The job's current run number; 0 for other services.
 pub(super) fn iteration(service: &Service) -> u64 {
     service.job.map_or(0, |job| job.iteration)
 }
 
-/// Whether the task is of the service's present run; always when it is no job.
+/// Whether the task belongs to the current run. Always true for non-jobs.
 pub(super) fn is_of_run(task: &Task, service: &Service) -> bool {
     !service.spec.mode.is_job() || task.job_iteration == iteration(service)
 }
@@ -51,7 +51,7 @@ pub(super) fn end_old_runs(draft: &mut Draft<'_>) {
     }
 }
 
-/// A replicated job: begins free slots, the lowest first.
+/// Reconciles a replicated job: starts free slots, lowest first.
 pub(super) fn run(draft: &mut Draft<'_>, max_concurrent: u64, total: u64) {
     let slots = draft.slots();
     let mut active = 0;
@@ -72,7 +72,7 @@ pub(super) fn run(draft: &mut Draft<'_>, max_concurrent: u64, total: u64) {
     }
 }
 
-/// A global job: one completion on each node that may run it, also on those that come later.
+/// Reconciles a global job: one completion on each eligible node, including nodes that join later.
 pub(super) fn run_everywhere(draft: &mut Draft<'_>) {
     global::remove_gone(draft);
     let slots = draft.slots();
@@ -82,15 +82,16 @@ pub(super) fn run_everywhere(draft: &mut Draft<'_>) {
     for node in global::open_nodes(draft) {
         let key = SlotKey::Node(node);
         let ids = slots.held.get(&key).map_or(&[][..], Vec::as_slice);
-        // What was asked to stop there, because the node was drained, is begun again.
+        // Restart a task that was stopped by a drain.
         if of_run(draft, ids).next().is_none() || was_stopped(draft, ids) {
             draft.create(key, TaskState::Ready, Span::ZERO);
         }
     }
 }
 
-/// Whether nothing of the run is wanted in a slot, and its last task was asked to stop. One that failed by
-/// itself meanwhile has no successor yet; it gets one unless the run's attempts are used up, whenever that was.
+/// Whether the slot has no desired task of this run and its last task was told to stop. A task that
+/// failed meanwhile has no successor yet; it gets one unless the run's attempts are exhausted,
+/// regardless of the window.
 fn was_stopped(draft: &Draft<'_>, ids: &[TaskId]) -> bool {
     let policy = &draft.service().spec.task.restart;
     let failed = of_run(draft, ids).filter(|task| restart::ended_by_itself(task)).count();
@@ -114,7 +115,7 @@ fn of_run<'a>(
     tasks.filter(|task| is_of_run(task, draft.service()))
 }
 
-/// Whether a slot is done with; then nothing else runs there.
+/// Returns whether the slot has completed, and if so shuts down its other tasks.
 fn complete(draft: &mut Draft<'_>, ids: &[TaskId]) -> bool {
     let complete = of_run(draft, ids).any(|task| task.status.state == TaskState::Complete);
     for id in ids.iter().filter(|_| complete) {

@@ -1,12 +1,12 @@
-//! Makes a service's tasks what its spec wants: slots, restarts, updates, nodes, history.
+//! Reconciles a service's tasks with its spec: slots, restarts, updates, node changes and history.
 //!
-//! [`reconcile`] is level-triggered: it looks at what is there, not at what happened, so that a
-//! new leader, a refused write or a missed event needs nothing of its own. Its result has no
-//! choices left: a list of changes and the time to look again. What must survive a restart of the
-//! manager is in the store; [`Memory`] holds only monotonic times that are made anew from it.
+//! [`reconcile`] is level-triggered: it acts on current state, not on events, so a new leader, a
+//! failed write or a missed event needs no special handling. It produces a fully determined list of
+//! changes and a wake-up time. State that must survive a manager restart is in the store;
+//! [`Memory`] holds only monotonic times that are rebuilt from it.
 //!
-//! **Invariant:** outside a start-first update at most one task of a slot is wanted running, but
-//! for one on a node that is not heard of: [`nodes`] has the exact rule.
+//! **Invariant:** outside a start-first update, at most one task per slot has desired state
+//! `Running`, apart from one on an unreachable node. [`nodes`] has the exact rule.
 
 mod adopt;
 mod draft;
@@ -42,55 +42,54 @@ use crate::base::time::Time;
 use crate::model::service::{Mode, Service};
 use crate::model::task::TaskState;
 
-/// What is known of one service besides the store.
+/// Per-service in-memory state.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
-    /// When a task that is wanted `Ready` may be wanted `Running`.
+    /// When each task with desired state `Ready` may be promoted to `Running`.
     starts: BTreeMap<TaskId, Time>,
-    /// Since when the node of a task is known to be down that its worker stops by itself.
+    /// For `on_disconnect=stop` tasks: when their node was first seen down.
     down: BTreeMap<TaskId, Time>,
-    /// Tasks on nodes that are down to which a replacement was made.
+    /// Tasks on down nodes that already got a replacement.
     replaced: BTreeSet<TaskId>,
-    /// Tasks that were made to move one to another node, and that one.
+    /// Moves in progress: new task to old task.
     moving: BTreeMap<TaskId, TaskId>,
-    /// The update under way.
+    /// The update in progress.
     update: Option<update::Update>,
 }
 
 impl Memory {
-    /// Forgets the update: it is made anew from the store.
+    /// Clears the state, which is then rebuilt from the store.
     pub fn reset(&mut self) {
         *self = Self::default();
     }
 }
 
-/// When to look again.
+/// When to reconcile next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wake(Option<Time>);
 
 impl Wake {
-    /// Not later than this.
+    /// Wakes no later than `time`.
     pub fn at(&mut self, time: Time) {
         self.0 = Some(self.0.map_or(time, |old| old.min(time)));
     }
 
-    /// The time, if there is one.
     #[must_use]
     pub const fn time(self) -> Option<Time> {
         self.0
     }
 }
 
-/// What a look at a service gave.
+/// The result of a reconcile.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Looked {
-    /// When to look again even if nothing happens.
+    /// When to reconcile again, absent other events.
     pub wake: Wake,
-    /// A task waits for a node or an address: look again when something is freed.
+    /// A task waits for a node or an address: reconcile again when resources are freed.
     pub waits: bool,
 }
 
-/// Makes the service's tasks what its spec wants, in the draft.
+/// Reconciles the service's tasks with its spec, writing to `draft`.
 pub fn reconcile(draft: &mut Draft<'_>, service: &Service, memory: &mut Memory) -> Looked {
     let mut looked = Looked::default();
     let wake = &mut looked.wake;
@@ -122,7 +121,7 @@ pub fn reconcile(draft: &mut Draft<'_>, service: &Service, memory: &mut Memory) 
     looked
 }
 
-/// Takes away the tasks of a service that is no more.
+/// Removes the tasks of a deleted service.
 pub fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
     for id in draft.tasks_of(service) {
         draft.want(id, TaskState::Remove);

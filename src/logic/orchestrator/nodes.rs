@@ -1,25 +1,24 @@
-//! What becomes of tasks when their node changes: drained, unfit, removed, down, back.
+//! Handles tasks whose node is drained, no longer suitable, removed, down or back.
 //!
-//! **Drained or unfit:** the task is asked to stop; its successor waits for that. Paused: nothing.
-//! **Removed:** the task is orphaned, and replaced at once.
-//! **Unknown:** nothing; its containers still run.
+//! * **Drained or unsuitable:** the task is shut down, and its successor waits for that.
+//! * **Removed:** the task is orphaned and replaced immediately.
+//! * **Paused or Unknown:** nothing changes; the containers still run.
 //!
-//! **Down:** the task is replaced at once. It stays wanted as long as it may run there and its
-//! replacement does not run yet: the slot is *doubled*. That ends in one of two ways, whichever
-//! comes first: the replacement runs, then the lost task is to stop when its node is back; or the
-//! node is back, then the task that runs there stays and the replacement is taken back. A lost
-//! task that is outdated, or was not seen started, is to stop at once. The replacement of a task
-//! with `on_disconnect=stop` is made at once, too, but does not start before the worker's lease
-//! and a margin are over: then the lost one is dead.
-//! A task on the node that holds its volume stays wanted, even if outdated. Its replacement waits
-//! for that node and shows why.
-//! The place of a task of a global service is its node, so it has nowhere else to go and stays.
-//! As in Swarm, a task whose policy is never to be replaced is not replaced here either.
+//! **Down:** the task is replaced immediately, but stays desired while it may be running and its
+//! replacement is not. If the replacement starts first, the lost task stops when its node returns.
+//! If the node returns first, the replacement is withdrawn. Special cases:
 //!
-//! **Invariant** (after each look, for each slot): at most one wanted, unfinished, up-to-date task
-//! is without a node or on one that is `Ready`; at most one more is on a node that is `Down` or
-//! `Unknown`. One that is outdated, or is being moved, is there besides only while what replaces it
-//! does not run: in an update and in a move.
+//! * A lost task that is outdated or was never seen to start is shut down immediately.
+//! * With `on_disconnect=stop`, the replacement is created immediately but starts only after the
+//!   worker's lease plus a margin, when the lost task is dead.
+//! * A task on the node that holds its volume stays desired, even if outdated. Its replacement
+//!   waits for that node and shows why.
+//! * A global service's task cannot move, so it stays.
+//! * As in Swarm, a task with restart condition `none` is not replaced.
+//!
+//! **Invariant** (per slot, after each reconcile): at most one desired, unfinished, up-to-date task
+//! is unassigned or on a `Ready` node, and at most one more is on a `Down` or `Unknown` node. An
+//! outdated or moving task exists in addition only until its replacement runs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,32 +34,32 @@ use crate::model::node::{Availability, Node, NodeState};
 use crate::model::service::{OnDisconnect, Service, UpdateState};
 use crate::model::task::{LEASE, LEASE_MARGIN, Task, TaskState, TaskStatus};
 
-/// Nobody expects a node back that was down for this long: what it holds is given up
-/// ([`orphan_all`]; swarmkit `dispatcher` defaultNodeDownPeriod).
+/// The tasks of a node that has been down this long are orphaned ([`orphan_all`]; swarmkit
+/// `dispatcher` defaultNodeDownPeriod).
 pub const ORPHAN_AFTER: Span = Span::from_secs(24 * 3_600);
 
-/// Message of a task whose node does not fulfil any more what it asks for.
+/// Status message of a task whose node no longer meets its requirements.
 const MESSAGE_UNFIT: &str = "task rejected by constraint enforcer";
 
-/// Its error.
+/// The matching status error.
 const ERR_UNFIT: &str = "assigned node no longer meets constraints";
 
-/// What a node says about a task on it.
+/// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Stays,
-    /// The user wants the node empty.
+    /// The node is being drained.
     Drained,
-    /// It no longer fulfils what the task asks for.
+    /// The node no longer meets the task's requirements.
     Unfit,
-    /// There is no such node.
+    /// The node was removed.
     Gone,
 }
 
-/// Where a task is.
+/// The reachability of a task's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum At {
-    /// On a node that is heard of, or nowhere yet.
+    /// Its node is `Ready`, or it is unassigned.
     Here,
     /// Its node is `Unknown`.
     Unsure,
@@ -68,7 +67,7 @@ enum At {
     Lost,
 }
 
-/// A wanted, unfinished task of a slot.
+/// A desired, unfinished task of a slot.
 #[derive(Clone, Copy, Debug)]
 struct Held {
     id: TaskId,
@@ -78,7 +77,7 @@ struct Held {
     state: TaskState,
 }
 
-/// Takes tasks from nodes that may not run them.
+/// Evicts tasks from nodes that may no longer run them.
 pub(super) fn leave(draft: &mut Draft<'_>) {
     let slots = draft.slots();
     for id in slots.leaving.values().flatten() {
@@ -125,7 +124,7 @@ fn verdict(draft: &Draft<'_>, task: &Task) -> Verdict {
     let placed = task.status.state >= TaskState::Assigned;
     let Some(id) = task.node.filter(|_| placed) else { return Verdict::Stays };
     let Some(node) = draft.store.node(id) else { return Verdict::Gone };
-    // A down node is not asked to do anything: its tasks are replaced.
+    // Tasks on a down node are replaced instead of evicted.
     if !task.is_active() || draft.state(id) == NodeState::Down {
         return Verdict::Stays;
     }
@@ -143,8 +142,8 @@ fn verdict(draft: &Draft<'_>, task: &Task) -> Verdict {
     }
 }
 
-/// Whether the node fulfils what is asked for by now, or what the task was made with while an update has not
-/// come to it: that one replaces it in its turn.
+/// Whether the node meets the current constraints, or the task's original ones while an update has
+/// yet to replace it.
 fn constraints_hold(draft: &Draft<'_>, node: &Node, task: &Task) -> bool {
     let service = draft.service();
     let state = service.update_status.as_ref().map(|status| status.state);
@@ -153,8 +152,8 @@ fn constraints_hold(draft: &Draft<'_>, node: &Node, task: &Task) -> bool {
         || (!over && fulfils(node, &task.spec.placement.constraints))
 }
 
-/// Whether the node still has what the task has reserved, in the order of the tasks' ids (swarmkit
-/// `constraintenforcer`). The others are gone through only for a task that reserves something.
+/// Whether the node can still honor the task's reservations, granted in task id order (swarmkit
+/// `constraintenforcer`). Other tasks are scanned only if this one reserves something.
 fn has_room(draft: &Draft<'_>, node: &Arc<Node>, task: &Task) -> bool {
     let resources = &task.spec.resources;
     let power = (resources.reserve_nano_cpus, resources.reserve_memory_bytes);
@@ -164,8 +163,8 @@ fn has_room(draft: &Draft<'_>, node: &Arc<Node>, task: &Task) -> bool {
     nothing || scheduler::still_has(node, others(), task.id)
 }
 
-/// The status with which a task has ended, of which its worker has told this one. What had to leave
-/// its node because that does not fulfil what it asks for any more was rejected.
+/// Maps the final status that a worker reported to the stored one: a task evicted from an
+/// unsuitable node becomes `Rejected`.
 #[must_use]
 pub fn ended(task: &Task, told: TaskStatus) -> TaskStatus {
     if told.state != TaskState::Shutdown || task.status.err != ERR_UNFIT {
@@ -175,12 +174,13 @@ pub fn ended(task: &Task, told: TaskStatus) -> TaskStatus {
     TaskStatus { state: TaskState::Rejected, message, err, ..told }
 }
 
-/// Whether it was rejected like that: it was asked to stop, as one of a drained node is.
+/// Whether the task was evicted from an unsuitable node. Like a drain, this is not a failure of the
+/// task.
 pub(super) fn was_unfit(task: &Task) -> bool {
     task.status.state == TaskState::Rejected && task.status.err == ERR_UNFIT
 }
 
-/// Gives a task that leaves its node a successor, unless its slot has another one.
+/// Creates a successor for an evicted task, unless its slot already has one.
 pub(super) fn succeed(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], delay: Span) {
     let service = draft.service();
     let other = |task: &Task| task.is_active() && !draft.is_outdated(task) && !draft.is_lost(task);
@@ -190,7 +190,7 @@ pub(super) fn succeed(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], delay
     }
 }
 
-/// Replaces what is on nodes that are down, and leaves one task in each slot when they are back.
+/// Replaces tasks on down nodes, and reduces each slot to one task when the nodes return.
 pub(super) fn settle(draft: &mut Draft<'_>, memory: &mut Memory) {
     let slots = draft.slots();
     memory.down.retain(|id, _| draft.task(*id).is_some_and(|task| draft.is_lost(task)));
@@ -220,17 +220,17 @@ fn held(draft: &Draft<'_>, memory: &Memory, id: TaskId) -> Option<Held> {
         Some(NodeState::Unknown) => At::Unsure,
         Some(NodeState::Down) => At::Lost,
     };
-    // One that is to move goes when the other one runs, as in a start-first update.
+    // A moving task stops once its replacement runs, as in a start-first update.
     let moves = memory.moving.values().any(|old| *old == id);
     let (outdated, adopted) = (moves || draft.is_outdated(task), task.adopted_from.is_some());
     Some(Held { id, at, outdated, adopted, state: task.status.state })
 }
 
-/// What of several wanted tasks of a slot is not needed any more.
+/// Stops the redundant tasks of a slot with several desired ones.
 fn leave_one(draft: &mut Draft<'_>, held: &[Held]) {
     let here = |it: &&Held| it.at == At::Here;
     let runs = |it: &&Held| it.state == TaskState::Running;
-    // The newest one that runs keeps the slot: a replacement, not what came back.
+    // The newest running task keeps the slot, so a replacement beats a returning task.
     let newest = held.iter().filter(here).filter(runs).rfind(|it| !it.outdated);
     if let Some(keeper) = newest {
         for it in held.iter().filter(|it| it.id != keeper.id) {
@@ -241,12 +241,12 @@ fn leave_one(draft: &mut Draft<'_>, held: &[Held]) {
         return;
     }
     for outdated in [false, true] {
-        // One that is outdated is not waited for to come back.
+        // Do not wait for an outdated task's node to return.
         let group = || {
             let counts = move |it: &&Held| it.at == At::Here || (outdated && it.at == At::Unsure);
             held.iter().filter(counts).filter(move |it| it.outdated == outdated)
         };
-        // What came back goes before its replacement, which is younger.
+        // Prefer the returning task to its newer replacement.
         let keeper = group().rfind(|it| runs(it)).or_else(|| group().find(|it| it.adopted));
         let Some(keeper) = keeper.or_else(|| group().next()) else { continue };
         for it in group().filter(|it| it.id != keeper.id) {
@@ -256,33 +256,33 @@ fn leave_one(draft: &mut Draft<'_>, held: &[Held]) {
     }
 }
 
-/// Gives a slot that has lost its task another one.
+/// Creates a replacement for a slot whose task is on a down node.
 fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: &[Held]) {
     let lost = || held.iter().filter(|it| it.at == At::Lost);
     let global = draft.service().spec.mode.is_global();
     if !global && !restart::may_move(draft.service()) {
         return;
     }
-    // Where the data is on the lost node, the task that runs there is the best one to have.
+    // Keep a running task whose data is on the lost node.
     let pinned = |it: &Held| draft.task(it.id).is_some_and(|it| handover::is_serving(draft, it));
     let pinned = lost().rfind(|it| pinned(it)).map(|it| it.id);
-    // The same goes for the last one that works, while the new spec is known to fail.
+    // Also keep the last working task while the new spec is known to fail.
     let paused = update::is_paused(draft.service());
     let kept =
         pinned.or(lost().rfind(|it| paused && it.state == TaskState::Running).map(|it| it.id));
     for it in lost().filter(|it| it.outdated && Some(it.id) != kept) {
-        // On its return a new one is wanted in any case.
+        // It would need replacing on return anyway.
         draft.want(it.id, TaskState::Shutdown);
     }
     let fresh = lost().any(|it| !it.outdated);
     let served = held.iter().any(|it| it.at != At::Lost && !(it.outdated && fresh));
-    // What became of a replacement that was made is the restart policy's business. That of a pinned
-    // task has never run.
+    // Once a replacement was created, the restart policy governs it. A pinned task's replacement
+    // has never run, so it is exempt.
     let replaced = pinned.is_none() && lost().all(|it| memory.replaced.contains(&it.id));
     if global || served || replaced {
         return;
     }
-    // The last one that runs there stays, in case it comes back soon.
+    // Keep the newest started task in case its node returns soon.
     let stay = lost().rfind(|it| it.state >= TaskState::Starting && !it.outdated);
     let stay = kept.or(stay.map(|it| it.id));
     for it in lost().filter(|it| Some(it.id) != stay) {
@@ -292,7 +292,7 @@ fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: 
     draft.create(key, TaskState::Ready, Span::ZERO);
 }
 
-/// Its worker stops it when it is cut off.
+/// Whether the worker stops the task when it is disconnected.
 fn stops_alone(task: &Task) -> bool {
     match task.spec.on_disconnect {
         OnDisconnect::Keep => false,
@@ -300,7 +300,7 @@ fn stops_alone(task: &Task) -> bool {
     }
 }
 
-/// When a lost task that its own worker stops is certainly dead; `None` when nobody stops it.
+/// When the worker has certainly stopped a lost task; `None` if it keeps the task running.
 fn lease_end(draft: &Draft<'_>, memory: &mut Memory, id: TaskId) -> Option<Time> {
     let task = draft.task(id).filter(|task| stops_alone(task))?;
     let first = *memory.down.entry(id).or_insert(draft.now.mono);
@@ -308,21 +308,21 @@ fn lease_end(draft: &Draft<'_>, memory: &mut Memory, id: TaskId) -> Option<Time>
     Some(heard + LEASE + LEASE_MARGIN)
 }
 
-/// What a successor waits for: nothing, a task that stops, or one that is dead at a known time.
+/// What a successor must wait for before it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Before {
     /// Nothing runs in the slot.
     Nothing,
-    /// A task stops; it is waited for so long.
+    /// A previous task is stopping.
     Stops {
-        /// There is no limit: it must never run beside its successor.
+        /// Wait without a timeout: it must never overlap with its successor.
         alone: bool,
     },
-    /// Its worker stops it until then.
+    /// The lost worker's lease ends at this time.
     Lease(Time),
 }
 
-/// Whether something that is not wanted still runs in the slot.
+/// Checks whether a previous task may still be running in the slot.
 pub(super) fn before(draft: &Draft<'_>, memory: &mut Memory, ids: &[TaskId]) -> Before {
     let mut found = Before::Nothing;
     for id in ids {
@@ -335,7 +335,7 @@ pub(super) fn before(draft: &Draft<'_>, memory: &mut Memory, ids: &[TaskId]) -> 
             // The successor needs the same node, where this task may still be writing.
             return Before::Stops { alone: true };
         }
-        // One that is wanted but not heard of is replaced when it is certainly dead.
+        // A desired but unreachable task is replaced only once it is certainly dead.
         let unsure = task.node.is_some_and(|node| draft.state(node) == NodeState::Unknown);
         let unheard = lost || (unsure && !draft.is_outdated(task));
         if !live || (task.is_wanted() && !(alone && unheard)) {
@@ -357,8 +357,7 @@ pub(super) fn before(draft: &Draft<'_>, memory: &mut Memory, ids: &[TaskId]) -> 
     found
 }
 
-/// Lost tasks that their own workers have stopped by now are not wanted back: from here on another one
-/// may run.
+/// Shuts down lost tasks that their workers must have stopped by now, so that a successor may run.
 pub(super) fn give_up_dead(draft: &mut Draft<'_>, ids: &[TaskId]) {
     let is_dead = |task: &Task| draft.is_lost(task) && stops_alone(task) && task.is_wanted();
     let dead: Vec<TaskId> =
@@ -368,12 +367,12 @@ pub(super) fn give_up_dead(draft: &mut Draft<'_>, ids: &[TaskId]) {
     }
 }
 
-/// Begins to move a task of the draft's service to a better node: another one is made beside it,
-/// and it stops when that one runs. If that fails, is lost, or has no other node to go to, nothing
-/// was moved. Only the manager that began it knows of the move: the next one takes it back.
+/// Starts moving a task to a better node: creates a second task, and stops the first when it runs.
+/// The move is cancelled if the new task fails, is lost or finds no other node. Moves are held in
+/// memory only, so a new leader cancels them.
 ///
-/// Not for a task that must not run twice, one that does not run, and not during an update: false,
-/// and nothing is done.
+/// Returns false and does nothing during an update, or if the task is not running or must not run
+/// twice.
 pub fn move_task(
     draft: &mut Draft<'_>,
     service: &Service,
@@ -398,13 +397,13 @@ pub fn move_task(
     true
 }
 
-/// Ends moves that came to nothing.
+/// Cancels moves that failed.
 pub(super) fn end_moves(draft: &mut Draft<'_>, memory: &mut Memory) {
     memory.moving.retain(|new, old| {
         let Some(task) = draft.task(*new).filter(|task| task.is_active()) else { return false };
         let Some(left) = draft.task(*old).filter(|task| task.is_active()) else { return false };
         let new_here = draft.store.task(*new).is_none();
-        // One that was only just made is not placed yet.
+        // A task created in this transaction is not scheduled yet.
         let unplaced = new_here && task.status.state == TaskState::New;
         let nowhere = task.status.state < TaskState::Assigned && !unplaced;
         if nowhere || (task.node.is_some() && task.node == left.node) || draft.is_lost(task) {
@@ -419,10 +418,9 @@ pub(super) fn end_moves(draft: &mut Draft<'_>, memory: &mut Memory) {
     });
 }
 
-/// Gives up what a node holds that was removed, or was down for so long that it is not expected
-/// back: the store's tasks on it are orphaned and their addresses are free. Those of a global service
-/// that only wait for it hold nothing there. A task whose data is on a node that may still return is
-/// kept, because nothing can replace it.
+/// Orphans the tasks of a removed or long-down node and releases their addresses. Global tasks that
+/// only wait for the node hold nothing there. A task whose data is on a node that may still return
+/// is kept, because nothing can replace it.
 pub fn orphan_all(draft: &mut Draft<'_>, node: NodeId) {
     let placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned;
     let member = draft.store.node(node).is_some();
@@ -434,8 +432,8 @@ pub fn orphan_all(draft: &mut Draft<'_>, node: NodeId) {
     }
 }
 
-/// Services that are to be looked at when a node comes, changes, or goes, besides those with a task
-/// that waits: what has a task there, and what is everywhere.
+/// The services affected by a node change: those with a task on it, and global ones. The caller
+/// adds services with waiting tasks.
 #[must_use]
 pub fn concerned(store: &Store, node: NodeId) -> BTreeSet<ServiceId> {
     let everywhere = store.services().filter(|service| service.spec.mode.is_global());

@@ -1,5 +1,5 @@
-//! What a draft gives a task besides its place: addresses, virtual ones for the service, pieces of
-//! named resources, and the way back to its volume.
+//! Tests of allocation during placement: task addresses, virtual IPs, named generic resources and
+//! volume affinity.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ struct Lab {
 }
 
 impl Lab {
-    /// Three nodes and the service, looked at once.
+    /// Three nodes and the service, reconciled once.
     fn new(change: impl FnOnce(&mut Service)) -> Self {
         let mut objects = vec![
             Object::Network(Box::new(fixture::network(1, GWBRIDGE, 24))),
@@ -72,13 +72,13 @@ impl Lab {
         self.store.tasks().map(AsRef::as_ref)
     }
 
-    /// Node of each slot's newest task that is wanted.
+    /// The node of each slot's newest desired task.
     fn slots(&self) -> BTreeMap<u64, u128> {
         let wanted = self.tasks().filter(|task| task.is_active());
         wanted.map(|task| (task.slot, task.node.unwrap().0.0)).collect()
     }
 
-    /// The tasks have ended.
+    /// Marks all tasks as failed.
     fn fail(&mut self) {
         let tasks: Vec<TaskId> = self.tasks().map(|task| task.id).collect();
         for id in tasks {
@@ -91,7 +91,7 @@ impl Lab {
 
 #[test]
 fn a_task_with_a_named_volume_comes_back_to_its_slots_node() {
-    // Without one they come to the nodes with fewest tasks.
+    // Without a named volume, tasks go to the least loaded nodes.
     for (name, comes_back) in [("data", true), ("", false)] {
         let mut lab = Lab::new(|service| {
             service.spec.task.container.mounts = vec![fixture::volume(name, &[])];
@@ -103,7 +103,7 @@ fn a_task_with_a_named_volume_comes_back_to_its_slots_node() {
         assert_eq!(others, [1, 2, 3]);
         lab.fail();
         let home = |slot: u64| before.iter().find(|(it, _)| *it == slot).unwrap().1;
-        // The home of slot 1 is the fullest node by far, that of slot 3 the emptiest.
+        // Slot 1's node is by far the most loaded, and slot 3's the least.
         for (count, slot) in [(4, 1), (2, 2)] {
             for n in 0..count {
                 let mut other = fixture::task(u128::from(100 * slot + n), 2);
@@ -173,7 +173,7 @@ fn a_task_waits_in_new_until_its_service_has_its_address() {
 }
 
 #[test]
-fn pieces_of_a_named_resource_are_written_to_the_task() {
+fn named_resource_units_are_assigned_to_tasks() {
     let lab = Lab::new(|service| {
         service.spec.task.resources.reserve_generic = vec![("gpu".to_owned(), 1)];
         service.spec.mode = Mode::Replicated { replicas: 7 };
@@ -189,7 +189,7 @@ fn pieces_of_a_named_resource_are_written_to_the_task() {
 }
 
 #[test]
-fn a_worker_tells_nothing_of_tasks_that_are_not_its_own() {
+fn adoption_cannot_overwrite_other_tasks() {
     let mut lab = Lab::new(|service| service.spec.mode = Mode::Replicated { replicas: 2 });
     let ids: Vec<TaskId> = lab.store.tasks().map(|task| task.id).collect();
     let [mine, other] = ids[..] else { panic!("{ids:?}") };

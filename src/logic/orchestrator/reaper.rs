@@ -1,15 +1,16 @@
-//! History: how many ended tasks of a slot are kept.
+//! Prunes each slot's history of finished tasks.
 
 use super::draft::Draft;
 use super::jobs;
 use crate::model::service::ServiceSpec;
 use crate::model::task::{Task, TaskState};
 
-/// Ended tasks that a slot keeps where the user wants all of them. More attempts than these are never
-/// counted to their end.
+/// The cap on a slot's history, also for an unlimited setting. A `max_attempts` above it is never
+/// reached.
 const HISTORY_MAX: usize = 1_000;
 
-/// Ended tasks that a slot keeps (swarmkit `orchestrator/taskreaper`); a negative limit wants all.
+/// How many finished tasks a slot keeps (swarmkit `orchestrator/taskreaper`). A negative limit
+/// means unlimited.
 pub fn limit(spec: &ServiceSpec, cluster_limit: i64) -> usize {
     let attempts = spec.task.restart.max_attempts;
     let wanted = if attempts > 0 {
@@ -20,8 +21,8 @@ pub fn limit(spec: &ServiceSpec, cluster_limit: i64) -> usize {
     wanted.map_or(HISTORY_MAX, |wanted| wanted.min(HISTORY_MAX))
 }
 
-/// Removes the oldest ended tasks above the limit, once their worker has given their addresses
-/// back. What a job's run has completed is its result, so it stays until the next run.
+/// Removes the oldest finished tasks above the limit, once their addresses are released. A job's
+/// completed tasks are its result and stay until the next run.
 pub(super) fn reap(draft: &mut Draft<'_>) {
     let cluster_limit = draft.store.cluster().map_or(0, |cluster| cluster.task_history_limit);
     let limit = limit(&draft.service().spec, cluster_limit);
@@ -29,14 +30,14 @@ pub(super) fn reap(draft: &mut Draft<'_>) {
     for ids in slots.held.values().filter(|ids| ids.len() > limit) {
         let service = draft.service();
         let ended = |task: &Task| {
-            // Also of one that was told to stop, on a node that was drained, and completed first.
+            // This includes a task that completed while being shut down by a drain.
             let result = service.spec.mode.is_job() && task.status.state == TaskState::Complete;
             let kept = (task.is_wanted() || result) && jobs::is_of_run(task, service);
             task.status.state.is_terminal() && !kept
         };
         let ended: Vec<_> =
             ids.iter().copied().filter(|id| draft.task(*id).is_some_and(ended)).collect();
-        // Where nothing follows, the last one says that the slot had its task: without it, it would run again.
+        // Without a successor, keep the last task: an empty slot would be started again.
         let last = ids.last().and_then(|id| draft.task(*id));
         let alone = ended.len() == ids.len() && last.is_some_and(|it| jobs::is_of_run(it, service));
         let limit = limit.max(usize::from(alone));

@@ -10,8 +10,7 @@ use crate::base::time::Span;
 use crate::logic::volumes::named_mounts;
 use crate::model::task::TaskState;
 
-/// Scales up into the lowest free slots; down from the nodes that hold most, what does not run
-/// first, then the highest slot.
+/// Scales up into the lowest free slots. For scaling down, see `surplus_slots`.
 pub(super) fn scale(draft: &mut Draft<'_>, replicas: u64) {
     let slots = draft.slots();
     let slots = &slots.held;
@@ -19,7 +18,7 @@ pub(super) fn scale(draft: &mut Draft<'_>, replicas: u64) {
     if have < replicas {
         let free = (1..).map(SlotKey::Slot).filter(|key| !slots.contains_key(key));
         for key in free.take(usize::try_from(replicas - have).unwrap_or(0)) {
-            // It waits for what was in the slot before, if that still stops.
+            // It waits for any previous task of the slot to stop.
             draft.create(key, TaskState::Ready, Span::ZERO);
         }
     } else if have > replicas {
@@ -51,10 +50,10 @@ fn slot_with_original_data(
     holders.min_by_key(|(key, task)| (Reverse(task.status.state), *key)).map(|(key, _)| key)
 }
 
-/// What scale-down takes: what does not run first, so that as many as are wanted go on, then from the
-/// node that holds most, then the highest slot. (Swarmkit looks at the nodes first, and may stop one that
-/// runs for one that never will.) Each node offers its worst slot; the best offer is taken, and that
-/// node holds one less. The slot `kept` is never taken.
+/// Picks the slots to remove on scale-down: first those that are not running, so that the desired
+/// number keep running, then from the most loaded node, then the highest slot. (Swarmkit ranks
+/// nodes first, and may stop a running task in favor of one that never starts.) Each node offers
+/// one candidate, and is re-ranked when it is taken. The slot `kept` is never picked.
 fn surplus_slots(
     draft: &Draft<'_>,
     slots: &BTreeMap<SlotKey, Vec<TaskId>>,

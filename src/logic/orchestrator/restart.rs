@@ -1,16 +1,16 @@
-//! What follows a task that has ended: nothing, or a successor in its slot.
+//! Applies the restart policy to tasks that have exited.
 //!
-//! The successor is made at once, wanted `Ready`, so that image and container are made while the
-//! delay runs; it is wanted `Running` when the delay is over and what was in its slot has stopped
-//! (swarmkit `orchestrator/restart`).
+//! The successor is created immediately with desired state `Ready`, so its image and container are
+//! prepared during the delay. It is promoted to `Running` once the delay has passed and the
+//! previous task has stopped (swarmkit `orchestrator/restart`).
 //!
-//! Swarm's delay is constant. Here a slot whose tasks fail one after the other soon after their
-//! start backs off: after [`PLAIN_FAILURES`] the delay doubles with each up to [`BACKOFF_MAX`], so
-//! that an image that cannot run does not wear out a card.
+//! Swarm's delay is constant. Here a slot whose tasks repeatedly fail soon after starting backs
+//! off: after [`PLAIN_FAILURES`] the delay doubles up to [`BACKOFF_MAX`], so that a crash loop does
+//! not wear out an SD card.
 //!
-//! Attempts are counted in the slot's history, which is kept long enough for that; so they survive
-//! a restart of the manager. A window is measured with the wall clock of the tasks' ends: a jump
-//! of the clock can only forget attempts.
+//! Attempts are counted in the slot's history, which is kept long enough for that, so they survive
+//! a manager restart. The window uses the tasks' wall-clock exit times; a clock jump can only lower
+//! the count.
 
 use super::draft::{Draft, SlotKey};
 use super::nodes::{self, Before};
@@ -21,14 +21,14 @@ use crate::logic::volumes::exclusive_volume;
 use crate::model::service::{RestartCondition, Service};
 use crate::model::task::{Task, TaskState};
 
-/// A successor does not wait longer for the task before it to stop, unless it needs that task's
-/// volume, ports or reservations.
+/// How long a successor waits for its predecessor to stop. There is no limit if it needs that
+/// task's volume, ports or reservations.
 pub(super) const OLD_TASK_WAIT: Span = Span::from_secs(60);
 
-/// A task that ran this long after it was wanted running did not fail at its start.
+/// A task that ran this long does not count as a startup failure.
 const STABLE_AFTER: Span = Span::from_secs(10);
 
-/// Failures in a row that get the policy's own delay.
+/// Consecutive failures before the backoff starts.
 pub(super) const PLAIN_FAILURES: usize = 3;
 
 /// Shortest delay that is doubled.
@@ -37,9 +37,9 @@ pub(super) const BACKOFF_MIN: Span = Span::from_secs(1);
 /// Longest delay, unless the policy's own is longer.
 pub const BACKOFF_MAX: Span = Span::from_secs(300);
 
-/// Whether the policy lets tasks run again that did not end by themselves. As in Swarm, one that
-/// is never to be replaced does not follow its service to another node either; a job has to be
-/// completed.
+/// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
+/// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
+/// must complete.
 pub(super) fn may_move(service: &Service) -> bool {
     service.spec.mode.is_job()
         || match service.spec.task.restart.condition {
@@ -48,7 +48,7 @@ pub(super) fn may_move(service: &Service) -> bool {
         }
 }
 
-/// Gives a successor to each ended task that is to have one.
+/// Creates successors for exited tasks, as the policy allows.
 pub(super) fn replace_ended(draft: &mut Draft<'_>, memory: &mut Memory, wake: &mut Wake) {
     let slots = draft.slots();
     for (key, ids) in &slots.held {
@@ -61,7 +61,7 @@ pub(super) fn replace_ended(draft: &mut Draft<'_>, memory: &mut Memory, wake: &m
                 continue;
             }
             let task = task.clone();
-            // One that fails while it waits for its own delay is followed after that delay.
+            // A task that fails during its own delay is replaced only after that delay.
             if task.desired < TaskState::Running {
                 let due = due(draft, memory, &task);
                 if draft.now.mono < due {
@@ -77,8 +77,7 @@ pub(super) fn replace_ended(draft: &mut Draft<'_>, memory: &mut Memory, wake: &m
     }
 }
 
-/// Goes on with slots in which the new task of an update has ended and the old one is
-/// still there.
+/// Retries slots where an update's new task exited while the old task is still active.
 pub(super) fn retry(draft: &mut Draft<'_>) {
     if update::is_paused(draft.service()) {
         return;
@@ -89,7 +88,7 @@ pub(super) fn retry(draft: &mut Draft<'_>) {
         let newest = tasks().next_back().filter(|task| {
             !task.is_wanted() && task.status.state.is_terminal() && !draft.is_outdated(task)
         });
-        // The specification tells which is the old one: managers' clocks differ.
+        // Compare spec versions, because managers' clocks differ.
         let is_old = |newest: &&Task| {
             let mut active = tasks().filter(|task| task.is_active()).peekable();
             let older = |it: &Task| it.spec_version < newest.spec_version && draft.is_outdated(it);
@@ -101,7 +100,7 @@ pub(super) fn retry(draft: &mut Draft<'_>) {
     }
 }
 
-/// Makes the successor of an ended task. False if the policy does not let it have one.
+/// Creates the successor of an exited task. Returns false if the policy forbids it.
 fn succeed(draft: &mut Draft<'_>, key: SlotKey, task: &Task, ids: &[TaskId]) -> bool {
     // Its node was removed: that is no fault of the task.
     let delay = if task.status.state == TaskState::Orphaned {
@@ -135,7 +134,7 @@ pub(super) fn wanted(draft: &Draft<'_>, task: &Task, slot: &[TaskId]) -> bool {
     u64::try_from(ended.count()).unwrap_or(u64::MAX) <= policy.max_attempts
 }
 
-/// It ended, and not because it was asked to.
+/// Whether the task exited without being told to stop.
 pub(super) fn ended_by_itself(task: &Task) -> bool {
     match task.status.state {
         TaskState::Complete | TaskState::Failed => true,
@@ -159,7 +158,7 @@ fn delay(draft: &Draft<'_>, task: &Task, slot: &[TaskId]) -> Span {
     let service = draft.service();
     let plain = service.spec.task.restart.delay;
     let tasks = slot.iter().rev().filter_map(|id| draft.task(*id));
-    // A worker's clock may be another one: a task had ended when its successor was made.
+    // Worker clocks may differ, so take the successor's creation time as the exit time.
     let mut ended = draft.now.wall;
     let failures = tasks
         .filter(|task| task.status.state.is_terminal())
@@ -186,8 +185,8 @@ fn failed_early(task: &Task, service: &Service, ended: Wall) -> bool {
     is_early_end(task.status.state, Some(Span(ran)))
 }
 
-/// Whether an end in this state, after a run of this length (`None`: it never ran), is a failure that
-/// makes the next start wait longer.
+/// Whether exiting in `state` after running for `ran` (`None`: never started) counts toward the
+/// backoff.
 pub fn is_early_end(state: TaskState, ran: Option<Span>) -> bool {
     match state {
         TaskState::Rejected => true,
@@ -207,14 +206,14 @@ pub fn is_early_end(state: TaskState, ran: Option<Span>) -> bool {
     }
 }
 
-/// The delay that a task was made with.
+/// The delay that the task was created with.
 fn waited(task: &Task) -> Span {
     let until = task.not_before.unwrap_or_default();
     Span(until.0.saturating_sub(task.meta.created.0))
 }
 
-/// When a task that is wanted `Ready` may start. What is left of its delay is counted anew by a
-/// manager that did not make it; a wall clock that jumped cannot make it longer.
+/// When a task with desired state `Ready` may start. A new leader recomputes the remaining delay; a
+/// wall-clock jump cannot extend it beyond the original.
 fn due(draft: &Draft<'_>, memory: &mut Memory, task: &Task) -> Time {
     let left = || {
         let until = task.not_before.unwrap_or_default();
@@ -229,7 +228,7 @@ fn conflicts_with_slot(draft: &mut Draft<'_>, task: &Task) -> bool {
         || (task.is_assigned() && !draft.nodes().has_own_room(task))
 }
 
-/// Lets successors run whose delay is over.
+/// Promotes successors whose delay has passed.
 pub(super) fn promote(draft: &mut Draft<'_>, memory: &mut Memory, wake: &mut Wake) {
     let slots = draft.slots();
     for (key, ids) in &slots.held {

@@ -1,9 +1,9 @@
-//! One service on a few nodes as a conversation: each file under `tests/data/logic/orchestrator` is
-//! a script and what it gives.
+//! Scripted tests of one service on a few nodes: each file under `tests/data/logic/orchestrator`
+//! holds commands and their expected output.
 //!
-//! A line that begins with `> ` is a command, the lines after it are what was changed;
-//! `UPDATE_EXPECT=1` writes them anew. Nodes have one letter, tasks are numbered as they are made.
-//! After each command the service is looked at, and again where the manager does that.
+//! Lines starting with `> ` are commands, followed by the changes they cause; `UPDATE_EXPECT=1`
+//! regenerates these. Nodes are named by one letter, and tasks are numbered in creation order. The
+//! service is reconciled after each command, and again whenever the manager would.
 //!
 //! ```text
 //! nodes a b c | history N | network N | network N gone
@@ -54,9 +54,9 @@ const SERVICE: ServiceId = ServiceId::new(1);
 pub(super) struct Lab {
     pub(super) store: Store,
     states: BTreeMap<NodeId, NodeState>,
-    /// What runs completes at once.
+    /// Running tasks complete immediately.
     pub(super) complete: bool,
-    /// What workers stopped by themselves.
+    /// Tasks that workers stopped on their own.
     dead: BTreeSet<TaskId>,
     /// Since when nodes are down.
     down: BTreeMap<NodeId, Time>,
@@ -79,7 +79,7 @@ fn letter(id: NodeId) -> char {
     char::from(b'a' + u8::try_from(id.0.0).unwrap() - 1)
 }
 
-/// Whether the manager looks at a service once more that wrote this (`manager::write`).
+/// Whether this change makes the manager reconcile the service again (`manager::write`).
 fn is_looked_at(change: &Change) -> bool {
     match change {
         Change::Put(Object::Task(task)) => {
@@ -126,7 +126,7 @@ impl Lab {
         self.write(vec![Change::Put(object)]);
     }
 
-    /// Looks at the service as often as the manager would.
+    /// Reconciles the service as often as the manager would.
     fn look(&mut self) {
         for _ in 0..20 {
             let now = self.now();
@@ -204,7 +204,7 @@ impl Lab {
         }
     }
 
-    /// A message with the number of the task that it names.
+    /// Replaces the task id in a message with the task's number.
     fn with_number(&self, message: &str) -> String {
         let Some((before, rest)) = message.split_once("of task ") else {
             return message.to_owned();
@@ -303,14 +303,14 @@ impl Lab {
         self.put(Object::Node(Box::new(node)));
     }
 
-    /// A node is not down any more; if it was for too long, its worker has stopped what it had to.
+    /// Marks a node as back. If its lease expired, its worker has stopped the tasks that it had to.
     fn heard(&mut self, id: NodeId) {
         if self.down.remove(&id).is_some_and(|since| self.now >= since + LEASE) {
             self.dead.extend(self.store.tasks_of_node(id).map(|task| task.id));
         }
     }
 
-    /// A worker tells of tasks; what has ended gives its address back, unless it is held.
+    /// Reports a state for the selected tasks. Exited tasks release their addresses unless `held`.
     fn tell(&mut self, which: impl Fn(usize, &Task) -> bool, state: TaskState, held: bool) {
         let now = Wall(self.now().wall.0.saturating_add_signed(self.workers));
         let mut changes = Vec::new();
@@ -345,7 +345,7 @@ impl Lab {
     }
 
     pub(super) fn run(&mut self, command: &str) {
-        // Two things never happen at one time.
+        // Give each command a distinct timestamp.
         self.wall += 1;
         let (word, rest) = command.split_once(' ').unwrap_or((command, ""));
         match word {
@@ -427,7 +427,8 @@ impl Lab {
         self.put(Object::Cluster(Box::new(cluster)));
     }
 
-    /// `3 failed running`: task 3 failed and its successor runs; one more for each word.
+    /// `3 failed running`: task 3 failed and its successor runs. Each further state adds a
+    /// successor.
     fn adopt(&mut self, text: &str) {
         let mut words = text.split(' ');
         let number: usize = words.next().and_then(|word| word.parse().ok()).expect("a task");
@@ -478,7 +479,7 @@ impl Lab {
     }
 }
 
-/// Its worker can tell.
+/// Whether the task's worker is connected.
 fn hears(states: &BTreeMap<NodeId, NodeState>, task: &Task) -> bool {
     task.node.is_some_and(|node| states.get(&node) == Some(&NodeState::Ready))
 }

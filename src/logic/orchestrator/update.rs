@@ -1,9 +1,9 @@
-//! Updates and rollbacks: outdated slots are replaced a few at a time and the new tasks watched
-//! (swarmkit `orchestrator/update`).
+//! Rolling updates and rollbacks: replaces outdated slots a few at a time and monitors the new
+//! tasks (swarmkit `orchestrator/update`).
 //!
-//! Which slots are outdated is seen from the store each time; what is held in memory is which of
-//! them are being replaced, and since when the new tasks run. A new leader begins the watch anew.
-//! [`handover`] decides when the old task of a slot stops.
+//! Outdated slots are derived from the store each time. Only the slots in progress and the new
+//! tasks' start times are held in memory, so a new leader restarts the monitor period. [`handover`]
+//! decides when a slot's old task stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,23 +19,23 @@ use crate::model::service::{
 };
 use crate::model::task::{Task, TaskState};
 
-/// Added to a delay that is longer than the watch.
+/// Added to the delay when that is at least as long as the monitor period.
 const WATCH_AFTER_DELAY: Span = Span::from_secs(1);
 
-/// An update under way.
+/// An update in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Update {
     spec_version: u64,
-    /// Slots that were outdated when it began.
+    /// Number of slots that were outdated at the start.
     total: u64,
     /// Slots being replaced.
     active: BTreeMap<SlotKey, Active>,
     /// Slots whose new task has no node, or got one and waits for its turn. They do not count toward
     /// the parallelism, so they block no other slot.
     parked: BTreeMap<SlotKey, TaskId>,
-    /// Slots that were taken on: each is, once.
+    /// Slots already started; each is updated only once.
     taken: BTreeSet<SlotKey>,
-    /// Tasks that it made, and since when each runs.
+    /// The new tasks, and when each started running.
     made: BTreeMap<TaskId, Option<Time>>,
     failed: BTreeSet<TaskId>,
     /// When the last slot was done.
@@ -49,7 +49,7 @@ struct Active {
     done: Option<Time>,
 }
 
-/// Goes on with the service's update, if it has one.
+/// Advances the service's update, if any.
 pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: &mut Wake) {
     let state = draft.service().update_status.as_ref().map(|status| status.state);
     let back = match state {
@@ -83,7 +83,7 @@ pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: 
             set_status(draft, UpdateState::Updating, "update in progress".to_owned());
         }
     } else if !under_way {
-        // The service was written for something else: the update goes on all the same.
+        // An unrelated write cleared the status, but the update continues.
         set_status(draft, UpdateState::Updating, "update in progress".to_owned());
     }
     let Some(current) = update else { return };
@@ -144,8 +144,8 @@ pub(super) fn starts_first(draft: &Draft<'_>) -> bool {
 }
 
 impl Update {
-    /// One that begins, or that another manager began: then the slots whose new task does not run
-    /// yet are under way.
+    /// Starts an update, or resumes a previous leader's. When resuming, slots whose new task is not
+    /// running yet count as in progress.
     fn new(draft: &mut Draft<'_>, outdated: usize) -> Self {
         let mut update = Self {
             spec_version: draft.service().spec_version,
@@ -185,7 +185,7 @@ impl Update {
         update
     }
 
-    /// Notes what became of the tasks it made; names one when too many failed.
+    /// Monitors the new tasks. Returns a failed one if the failure ratio is exceeded.
     fn watch(&mut self, draft: &Draft<'_>, config: UpdateConfig) -> Option<TaskId> {
         let now = draft.now.mono;
         let mut newest = None;
@@ -210,7 +210,7 @@ impl Update {
         }
     }
 
-    /// Lets go of slots whose new task runs or has ended, after the delay.
+    /// Releases slots whose new task is running or has exited, after the delay.
     fn finish_slots(&mut self, draft: &mut Draft<'_>, config: UpdateConfig, wake: &mut Wake) {
         let now = draft.now.mono;
         let slots = draft.slots();
@@ -219,7 +219,7 @@ impl Update {
                 active.task = task;
                 self.made.insert(task, None);
             }
-            // On a node that is down it waits for that node, if nothing takes its place elsewhere.
+            // A task that cannot be rescheduled waits for its down node.
             let stays = draft.service().spec.mode.is_global() || !may_move(draft.service());
             let done = draft.task(active.task).is_none_or(|task| {
                 let over = task.status.state >= TaskState::Running || !task.is_wanted();
@@ -273,7 +273,7 @@ impl Update {
         }
     }
 
-    /// Takes on as many slots as the parallelism allows, and all that have no task on a node.
+    /// Starts as many slots as the parallelism allows, plus all that have no assigned task.
     fn replace_slots(
         &mut self,
         draft: &mut Draft<'_>,
@@ -312,12 +312,12 @@ fn stop_unless_serving(draft: &mut Draft<'_>, slot: &[TaskId]) {
     }
 }
 
-/// Replaces what nodes kept that were paused or away while the service was updated. That is no update
-/// of its own: it is neither watched nor told (swarmkit `global.reconcileServicesOneNode`).
+/// Replaces tasks on nodes that were paused or down during the update. This is not monitored and
+/// sets no update status (swarmkit `global.reconcileServicesOneNode`).
 fn catch_up(draft: &mut Draft<'_>, outdated: BTreeMap<SlotKey, Vec<TaskId>>) {
     for (key, ids) in outdated {
         let task = ids.last().and_then(|id| draft.task(*id));
-        // One beside which a new one was tried stays, because that failed.
+        // Keep an old task whose replacement was already tried and failed.
         if task.is_some_and(|task| draft.is_outdated(task)) {
             stop_unless_serving(draft, &ids);
             draft.create(key, TaskState::Ready, Span::ZERO);
@@ -337,8 +337,8 @@ fn moved(draft: &Draft<'_>, task: TaskId, slot: Option<&Vec<TaskId>>) -> Option<
     slot?.iter().copied().rfind(|id| draft.task(*id).is_some_and(other))
 }
 
-/// Slots with an outdated task that is wanted, or whose last task is outdated and was not replaced;
-/// of a global service only where a new task may come.
+/// Slots with a desired outdated task, or whose last task is outdated and was not replaced. For
+/// global services, only on nodes that accept a new task.
 fn outdated(draft: &mut Draft<'_>) -> BTreeMap<SlotKey, Vec<TaskId>> {
     let slots = draft.slots();
     let is_outdated = |ids: &[TaskId]| {
@@ -359,7 +359,7 @@ fn outdated(draft: &mut Draft<'_>) -> BTreeMap<SlotKey, Vec<TaskId>> {
     outdated
 }
 
-/// It waits for the user.
+/// Whether the update or rollback is paused.
 pub(super) fn is_paused(service: &Service) -> bool {
     let status = service.update_status.as_ref();
     status.is_some_and(|status| match status.state {
@@ -394,7 +394,7 @@ fn config(draft: &Draft<'_>, back: bool) -> UpdateConfig {
     if back { spec.rollback } else { spec.update }.unwrap_or_default()
 }
 
-/// Pauses or goes back; true when the service's spec is the previous one again.
+/// Pauses or rolls back. Returns true if the previous spec was restored.
 fn fail(draft: &mut Draft<'_>, config: UpdateConfig, back: bool, task: TaskId) -> bool {
     let because = format!("due to failure or early termination of task {task}");
     let mut hindered = String::new();
@@ -416,8 +416,8 @@ fn fail(draft: &mut Draft<'_>, config: UpdateConfig, back: bool, task: TaskId) -
     false
 }
 
-/// Makes the previous spec the service's spec; the reason where there is none, or where what it needs
-/// is not there any more.
+/// Restores the previous spec. Fails if there is none, or if something that it needs is no longer
+/// available.
 fn go_back(draft: &mut Draft<'_>) -> Result<(), String> {
     let service = draft.service();
     let spec = service.previous_spec.clone().ok_or("there is no previous spec")?;

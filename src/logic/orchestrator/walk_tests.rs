@@ -1,4 +1,4 @@
-//! One service to which anything happens: it always comes to rest, and to what its spec wants.
+//! Property tests: after any sequence of events, a service converges to its spec.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use super::{jobs, restart};
 use crate::model::service::OnDisconnect;
 use crate::model::task::{Task, TaskState};
 
-/// What happens next; tasks by the number of one that is there.
+/// A random event. `task` is an index into the eligible tasks.
 #[derive(Clone, Debug)]
 enum Event {
     Command(String),
@@ -41,14 +41,14 @@ fn event(service: BoxedStrategy<String>) -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A service with slots.
+/// A replicated service.
 fn slots(more: &'static str) -> BoxedStrategy<String> {
     let text =
         move |(replicas, image)| format!("service replicas={replicas} image=i{image} {more}");
     (0..4u8, 0..3u8).prop_map(text).boxed()
 }
 
-/// A job; each is another run.
+/// A job; each command starts a new run.
 fn job() -> BoxedStrategy<String> {
     let text = |(at_once, total)| format!("service job={at_once}/{total}");
     (0..3u8, 0..4u8).prop_map(text).boxed()
@@ -67,7 +67,7 @@ fn happen(lab: &mut Lab, event: Event) {
                 lab.run(&format!("is {number} {state}"));
             }
         }
-        // Only what ran can have been restarted; its worker is heard of again.
+        // Only a task that ran can have been restarted, and its worker must be connected.
         Event::Adopt { task, n } => {
             let ran = |task: &Task| {
                 let state = task.status.state;
@@ -84,7 +84,7 @@ fn happen(lab: &mut Lab, event: Event) {
     }
 }
 
-/// From now on everything works: after a while nothing is to be done any more.
+/// Heals all faults and checks that the service settles.
 fn end(lab: &mut Lab, service: &str) {
     for node in NODES {
         lab.run(&format!("node {node} active"));
@@ -104,7 +104,7 @@ fn end(lab: &mut Lab, service: &str) {
     assert_eq!(left, 0, "what was to be removed is there");
 }
 
-/// The newest spec runs, so many times.
+/// Exactly `count` tasks run the newest spec.
 fn invariant_the_newest_spec_runs(lab: &Lab, count: usize) {
     let wanted = lab.store.tasks().filter(|task| task.is_wanted());
     let wanted: Vec<_> = wanted
@@ -116,7 +116,7 @@ fn invariant_the_newest_spec_runs(lab: &Lab, count: usize) {
     assert!(wanted.iter().all(runs) && wanted.len() == count, "{wanted:#?}");
 }
 
-/// What has ended is kept within the limit.
+/// Task history stays within the limit.
 fn invariant_history_is_bounded(lab: &Lab) {
     let mut slots = std::collections::BTreeMap::new();
     for task in lab.store.tasks().filter(|task| !task.is_wanted()) {
@@ -157,7 +157,7 @@ proptest! {
     })]
 
     #[test]
-    fn whatever_happens_stop_first_it_comes_to_what_is_wanted(
+    fn stop_first_service_converges(
         events in events(slots("")),
         replicas in 0..4usize,
     ) {
@@ -165,7 +165,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_happens_start_first_it_comes_to_what_is_wanted(
+    fn start_first_service_converges(
         events in events(slots("order=start-first")),
         replicas in 0..4usize,
     ) {
@@ -173,7 +173,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_happens_what_stops_alone_never_runs_twice(
+    fn stop_on_disconnect_tasks_never_overlap(
         events in events(slots("disconnect=stop")),
         replicas in 0..4usize,
     ) {
@@ -192,7 +192,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_happens_a_global_service_comes_to_what_is_wanted(
+    fn global_service_converges(
         events in events((0..3u8).prop_map(|image| format!("service image=i{image}")).boxed()),
     ) {
         let mut lab = lab("service mode=global action=continue delay=3", events);
@@ -202,7 +202,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_happens_a_job_runs_to_its_end(events in events(job())) {
+    fn job_runs_to_completion(events in events(job())) {
         let mut lab = lab("service job=2/3 delay=3", events);
         lab.complete = true;
         end(&mut lab, "service job=2/3");

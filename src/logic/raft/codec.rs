@@ -1,7 +1,7 @@
-//! The machine's messages and payloads in the envelope of [`wire`].
+//! Encodes Raft messages, entries and snapshots in the [`wire`] envelope.
 //!
-//! A command is an entry of the log as it is: its bytes are a frame of their own already, so logs
-//! from before there were members are read without change. What is not known is an error.
+//! Commands are already framed and are stored unchanged, so logs that predate membership entries
+//! remain readable. Unknown kinds are errors.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::model::wire::{self, Frame, Kind, RECORD_BYTES_MAX, WireError};
 /// Largest payload of a message's frame: one entry of the largest size, alone.
 pub const MESSAGE_FRAME_BYTES_MAX: usize = PROPOSAL_BYTES_MAX + (1 << 10);
 
-/// Largest frame of members.
+/// Size limit of a membership frame.
 const MEMBERS_BYTES_MAX: usize = 4 << 10;
 
 /// Largest payload of a snapshot's frame.
@@ -37,7 +37,7 @@ fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result
     whole(bytes, limit)?.decode(kind, VERSION).map_err(CodecError::Wire)
 }
 
-/// A message between two managers.
+/// Encodes a Raft message.
 ///
 /// # Errors
 /// When it is longer than [`MESSAGE_FRAME_BYTES_MAX`].
@@ -45,15 +45,15 @@ pub fn encode_message(message: &Message) -> Result<Vec<u8>, CodecError> {
     encode(Kind::RAFT_MESSAGE, message, MESSAGE_FRAME_BYTES_MAX)
 }
 
-/// A message between two managers.
+/// Decodes a Raft message.
 ///
 /// # Errors
-/// When kind, version, length or shape are not what they should be.
+/// When the kind, version, length or structure is invalid.
 pub fn decode_message(bytes: &[u8]) -> Result<Message, CodecError> {
     decode(Kind::RAFT_MESSAGE, bytes, MESSAGE_FRAME_BYTES_MAX)
 }
 
-/// An entry as the log's file holds it.
+/// Converts an entry to its on-disk record.
 ///
 /// # Errors
 /// When the members do not fit, which [`MEMBERS_MAX`](super::io::MEMBERS_MAX) rules out.
@@ -66,10 +66,10 @@ pub fn to_record(entry: &Entry) -> Result<wire::Entry, CodecError> {
     Ok(wire::Entry { term: entry.term, index: entry.index, data })
 }
 
-/// An entry of the log's file.
+/// Parses an on-disk record.
 ///
 /// # Errors
-/// When it is of a kind that is not known here, or has not that kind's shape.
+/// When the kind is unknown or the payload is malformed.
 pub fn from_record(record: wire::Entry) -> Result<Entry, CodecError> {
     let wire::Entry { term, index, data } = record;
     let Frame { kind, version, payload: _ } = whole(&data, RECORD_BYTES_MAX)?;
@@ -85,7 +85,7 @@ pub fn from_record(record: wire::Entry) -> Result<Entry, CodecError> {
     Ok(Entry { index, term, payload })
 }
 
-/// A snapshot's data as the disk holds it: who took part goes with the store.
+/// Encodes a snapshot's membership and store for the disk.
 ///
 /// # Errors
 /// When the store is longer than its limit.
@@ -93,10 +93,10 @@ pub fn to_snapshot(members: &Members, store: &[u8]) -> Result<Vec<u8>, CodecErro
     encode(Kind::RAFT_SNAPSHOT, &(members, store), SNAPSHOT_FRAME_BYTES_MAX)
 }
 
-/// Members and store of a snapshot on the disk. One from before there were members has none.
+/// Decodes a snapshot's membership and store. Snapshots that predate membership yield no members.
 ///
 /// # Errors
-/// When it is neither, or has not its kind's shape.
+/// When the kind is unknown or the payload is malformed.
 pub fn from_snapshot(bytes: &[u8]) -> Result<(Members, Arc<[u8]>), CodecError> {
     let (frame, _rest) = wire::split(bytes, SNAPSHOT_FRAME_BYTES_MAX).map_err(CodecError::Wire)?;
     if frame.kind == Kind::STORE_SNAPSHOT {

@@ -1,9 +1,10 @@
 //! Elections: pre-votes, votes, timeouts (paper 5.2, 5.4.1; thesis 4.2.3, 9.6).
 //!
-//! **A log that was cut** may lack what its member has acknowledged. Its vote says so and counts only
-//! if every voter votes for the same candidate: then the longest log of all wins, and nothing is lost
-//! that any disk still has. So a whole site that lost its power elects a leader without a person, and
-//! one member in doubt cannot help a shorter log to win while another is away.
+//! **A possibly truncated log** may lack entries that its member acknowledged. That member's vote
+//! is flagged `doubtful` and counts only in a unanimous election, where the longest log wins and no
+//! entry that survives on any disk is lost. A cluster therefore recovers from a full power loss
+//! without an operator, and such a member cannot help a shorter log win while another member is
+//! down.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +13,12 @@ use super::{Doubt, Raft, Role, quorum};
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 
-/// Who said yes.
+/// The votes received.
 #[derive(Debug, Default)]
 pub(super) struct Granted {
-    /// Their logs hold all that they have acknowledged.
+    /// Voters with intact logs.
     sure: BTreeSet<NodeId>,
-    /// Their logs were cut.
+    /// Voters with possibly truncated logs.
     doubtful: BTreeSet<NodeId>,
 }
 
@@ -30,7 +31,7 @@ impl Granted {
         self.sure.contains(&voter) || self.doubtful.contains(&voter)
     }
 
-    /// A majority whose logs are whole; or all, whatever became of their logs.
+    /// A win needs a quorum of intact logs, or every voter.
     fn wins(&self, voters: &BTreeSet<NodeId>) -> bool {
         quorum::reached(voters, |voter| self.sure.contains(&voter))
             || (!voters.is_empty() && voters.iter().all(|voter| self.contains(*voter)))
@@ -52,18 +53,18 @@ impl Raft {
         }
     }
 
-    /// No leader was heard of, or an election brought none.
+    /// Handles an election timeout: the leader is silent, or the election was undecided.
     fn election_timed_out(&mut self, now: Time, out: &mut Vec<Output>) {
         if !self.may_campaign() {
             self.become_follower(now, self.term, None, out);
-            // Who cannot campaign waits for a leader; one that restores tries again.
+            // A non-voter waits for a leader; a member restoring a snapshot retries.
             if !self.follow.is_restoring() {
                 self.election_at = None;
             }
             return;
         }
         if !matches!(self.role, Role::PreCandidate { .. }) {
-            // Whoever leads now is not this member's leader any more.
+            // Forget the current leader.
             self.become_follower(now, self.term, None, out);
             let mut granted = Granted::default();
             granted.insert(self.config.id, self.is_doubtful());
@@ -74,9 +75,8 @@ impl Raft {
         self.ask(true, false, None, out);
     }
 
-    /// Whether this member may become leader: it has a vote. Who
-    /// loses its vote by an entry that is not committed may still be needed to commit it (thesis
-    /// 4.2.2); its own vote does not count then.
+    /// Whether this member may campaign. A member demoted by an uncommitted entry may still be
+    /// needed to commit it (thesis 4.2.2); its own vote does not count then.
     fn may_campaign(&self) -> bool {
         let (id, at) = (self.config.id, self.log.members_index());
         let had_vote = || self.log.members_at(at.saturating_sub(1)).voters.contains(&id);
@@ -84,12 +84,12 @@ impl Raft {
             && !self.follow.is_restoring()
     }
 
-    /// What it acknowledged before a restart may be missing.
+    /// Whether entries acknowledged before a restart may be missing.
     fn is_doubtful(&self) -> bool {
         self.doubt != Doubt::None && !self.is_alone()
     }
 
-    /// A new term with a vote for itself.
+    /// Starts a new term and votes for itself.
     fn campaign(&mut self, now: Time, transfer: bool, out: &mut Vec<Output>) {
         self.become_follower(now, self.term + 1, None, out);
         self.role = Role::Candidate { granted: Granted::default() };
@@ -98,7 +98,7 @@ impl Raft {
         self.ask(false, transfer, None, out);
     }
 
-    /// Asks the voters, or one of them. The end of the log that it names is the durable one.
+    /// Requests votes from all voters, or from `only`. The request carries the last durable index.
     fn ask(&self, pre: bool, transfer: bool, only: Option<NodeId>, out: &mut Vec<Output>) {
         let last_index = self.writes.durable();
         let last_term = self.log.term(last_index).unwrap_or(0);
@@ -112,7 +112,7 @@ impl Raft {
         }
     }
 
-    /// A voter can be asked again.
+    /// Resends the pending vote request to a peer.
     pub(super) fn ask_again(&self, peer: NodeId, out: &mut Vec<Output>) {
         match &self.role {
             Role::PreCandidate { granted } if !granted.contains(peer) => {
@@ -128,19 +128,19 @@ impl Raft {
         }
     }
 
-    /// Whether a leader keeps this member from helping another (thesis 4.2.3): it leads itself, or
-    /// has heard from the leader within the shortest election timeout.
+    /// Whether the leader lease forbids voting for another candidate (thesis 4.2.3): this member is
+    /// the leader, or had contact with it within the minimum election timeout.
     pub(super) fn has_lease(&self, now: Time) -> bool {
         let fresh = |at: Time| now.since(at) < self.config.timing.election_min;
         self.is_leader() || (self.leader.is_some() && self.heard.is_some_and(fresh))
     }
 
-    /// The candidate's log holds at least what this one does (paper 5.4.1).
+    /// Whether the candidate's log is at least as up to date as this one (paper 5.4.1).
     fn is_up_to_date(&self, last: (u64, u64)) -> bool {
         last >= (self.log.last_term(), self.log.last())
     }
 
-    /// Somebody wants to know whether it may campaign in `term`.
+    /// Handles a pre-vote request for `term`.
     pub(super) fn asked_before(
         &mut self,
         now: Time,
@@ -152,7 +152,7 @@ impl Raft {
         if self.has_lease(now) {
             return self.tell_that_it_left(now, from);
         }
-        // Of two that ask at the same time one gives way.
+        // Break the tie between two simultaneous pre-candidates.
         let durable = self.writes.durable();
         let mine = (self.log.term(durable).unwrap_or(0), durable, self.config.id);
         let asks_too = matches!(self.role, Role::PreCandidate { .. });
@@ -173,7 +173,7 @@ impl Raft {
         });
     }
 
-    /// Somebody wants a vote in this term. A yes leaves when it is durable.
+    /// Handles a vote request. A grant is sent only once it is durable.
     pub(super) fn asked(
         &mut self,
         now: Time,
@@ -199,14 +199,15 @@ impl Raft {
         self.postpone(now);
     }
 
-    /// Puts the own campaign off.
+    /// Delays this member's own campaign.
     fn postpone(&mut self, now: Time) {
         let timing = self.config.timing;
         let at = now + self.draw(timing.grant_min, timing.grant_max);
         self.election_at = self.election_at.map(|own| own.max(at));
     }
 
-    /// A voter answered: no, or yes and whether its log is in doubt.
+    /// Handles a vote response. `yes` is `None` if refused, otherwise whether the voter's log is
+    /// possibly truncated.
     pub(super) fn answered(
         &mut self,
         now: Time,
@@ -235,7 +236,7 @@ impl Raft {
         }
     }
 
-    /// Lets a vote go that has become durable, and wins with one's own.
+    /// Once the vote is durable, sends it or counts this candidate's own.
     pub(super) fn settle_votes(&mut self, now: Time, out: &mut Vec<Output>) {
         if !self.is_hard_state_durable() {
             return;
@@ -251,7 +252,7 @@ impl Raft {
         granted.insert(id, doubtful);
         if may_campaign && granted.wins(&self.log.members().voters) {
             if doubtful {
-                // Every voter has seen this log and has none that is longer.
+                // Every voter has compared this log, and none has a longer one.
                 self.doubt = Doubt::Until(self.log.last());
             }
             self.become_leader(now, out);

@@ -1,8 +1,8 @@
-//! The follower's side of replication (paper 5.3): entries come in, are checked, written, and
-//! acknowledged once they are durable.
+//! The follower's side of replication (paper 5.3): checks and writes entries, and acknowledges them
+//! once they are durable.
 //!
-//! **Invariant:** `matched` is what is known to be the current leader's, in memory; what is told to
-//! the leader is never more than what is durable of it, with the leader's term durable, too.
+//! **Invariant:** `matched` is the in-memory prefix known to match the current leader's log.
+//! Acknowledgements cover only its durable part, and only once the leader's term is durable too.
 
 use super::io::{Body, Entry, Output};
 use super::read::FollowerReads;
@@ -11,35 +11,36 @@ use super::{Doubt, INDEX_MAX, Raft};
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 
-/// Most bytes of entries that are not durable yet; what comes then is not taken: the leader tries
-/// again, and refuses its users.
+/// Limit on bytes of entries that are not yet durable. Further appends are dropped; the leader
+/// retries and applies backpressure to clients.
 pub(super) const UNDURABLE_BYTES_MAX: u64 = 64 << 20;
 
-/// What only a follower has.
+/// Follower state.
 #[derive(Debug, Default)]
 pub(super) struct Follow {
-    /// The log is this leader's through here.
+    /// The log matches the leader's through this index.
     matched: u64,
-    /// The leader was told so of this much.
+    /// The highest index acknowledged to the leader.
     acked: u64,
-    /// The leader waits to be told.
+    /// An acknowledgement is pending.
     pub(super) ack_due: bool,
     /// No append came since the last heartbeat.
     is_idle: bool,
-    /// Term whose leader was confirmed by a majority without this member, whose log is in doubt.
+    /// The term whose leader was confirmed by a quorum without this member, whose log is possibly
+    /// truncated.
     confirmed: u64,
     /// Term in which this member has voted since its start.
     voted: u64,
-    /// Number of the read that asks for that.
+    /// Id of the read that requests this confirmation.
     pub(super) question: u64,
-    /// The vote of this term is to be told once it is durable.
+    /// This term's vote must be sent once it is durable.
     pub(super) vote_due: bool,
     pub(super) reads: FollowerReads,
     pub(super) restoring: Option<Restoring>,
 }
 
 impl Follow {
-    /// Nothing is promised yet in a new term. What came of a snapshot stays: it is committed.
+    /// Resets per-term state. A partly received snapshot is kept, because it is committed.
     pub(super) const fn new_term(&mut self) {
         (self.matched, self.acked) = (0, 0);
         (self.ack_due, self.vote_due) = (false, false);
@@ -50,7 +51,7 @@ impl Follow {
         (self.matched, self.acked) = (self.matched.max(index), self.acked.max(index));
     }
 
-    /// The log was cut.
+    /// The log was truncated after `through`.
     pub(super) fn truncate(&mut self, through: u64) {
         self.matched = self.matched.min(through);
         self.acked = self.acked.min(through);
@@ -58,7 +59,7 @@ impl Follow {
 }
 
 impl Raft {
-    /// Entries from the leader.
+    /// Handles an append from the leader.
     pub(super) fn appended(
         &mut self,
         previous: (u64, u64),
@@ -73,7 +74,7 @@ impl Raft {
         }
         let (mut index, mut term) = previous;
         if index < self.commit {
-            // What is committed is the same in every leader's log; only what is behind it counts.
+            // Committed entries are identical in every leader's log, so skip them.
             entries.retain(|entry| entry.index > self.commit);
             (index, term) = (self.commit, self.log.term(self.commit).unwrap_or(0));
         }
@@ -113,12 +114,12 @@ impl Raft {
         self.commit_told(commit);
     }
 
-    /// The leader knows this to be committed.
+    /// Advances the commit index to the leader's, as far as the log matches.
     pub(super) fn commit_told(&mut self, commit: u64) {
         self.commit = self.commit.max(commit.min(self.follow.matched));
     }
 
-    /// The leader lives.
+    /// Handles a heartbeat.
     pub(super) fn heartbeat(
         &mut self,
         from: NodeId,
@@ -130,7 +131,7 @@ impl Raft {
         self.measure(last);
         self.commit_told(commit);
         self.send(from, Body::HeartbeatReply { read }, out);
-        // The leader may take what was cut for acknowledged, and would send nothing more.
+        // The leader may consider the lost entries acknowledged and would never resend them.
         let is_short = matches!(self.doubt, Doubt::Until(until) if until > self.agreed());
         if std::mem::replace(&mut self.follow.is_idle, true) && is_short {
             let hint_index = self.log.last().min(last.saturating_sub(1));
@@ -139,7 +140,8 @@ impl Raft {
         }
     }
 
-    /// What this member may have acknowledged, and what counts of it, every later leader's log holds.
+    /// Bounds what a truncation may have lost: every later leader's log holds all relevant entries
+    /// that this member acknowledged.
     fn measure(&mut self, last: u64) {
         self.doubt = match self.doubt {
             Doubt::None => Doubt::None,
@@ -148,33 +150,33 @@ impl Raft {
         };
     }
 
-    /// The log is the leader's through here. Behind that it may be as long and hold what a leader
-    /// before that one had.
+    /// The last index known to match the leader's log. Later entries may be from an earlier leader.
     fn agreed(&self) -> u64 {
         if self.is_leader() { self.log.last() } else { self.follow.matched.max(self.commit) }
     }
 
-    /// Whether the leader that this member hears may have been deposed with its own vote, which it
-    /// has forgotten. It holds nothing for true then and is as good as away, until a majority without
-    /// it has confirmed the leader, or the leader has just got this member's vote.
+    /// Whether the current leader may have been deposed by a vote that this member lost in a
+    /// truncation. If so, the member ignores the leader and acts as if it were down, until a quorum
+    /// without it confirms the leader or it has just voted for that leader.
     pub(super) fn is_misled(&self) -> bool {
         let Follow { confirmed, voted, .. } = self.follow;
         let is_mine = voted == self.term && self.vote == self.leader;
         self.doubt == Doubt::Unmeasured && !self.is_alone() && confirmed != self.term && !is_mine
     }
 
-    /// A vote was given.
+    /// Records that a vote was granted.
     pub(super) const fn note_vote(&mut self) {
         (self.follow.vote_due, self.follow.voted) = (true, self.term);
     }
 
-    /// A majority without this member follows the leader.
+    /// A quorum without this member confirmed the leader.
     pub(super) fn leader_confirmed(&mut self, leader: NodeId, out: &mut Vec<Output>) {
         self.follow.confirmed = self.term;
         self.send(leader, Body::HeartbeatReply { read: 0 }, out);
     }
 
-    /// What the cut may have lost is durable again, and that is not on its way to the disk.
+    /// Whether the possibly lost entries are durable again and no write recording that is queued
+    /// yet.
     pub(super) fn heals(&self) -> bool {
         let is_whole = match self.doubt {
             Doubt::None => false,
@@ -186,8 +188,9 @@ impl Raft {
         is_whole && !self.writes.is_healing()
     }
 
-    /// Who has no vote keeps back the entry that ends its doubt until that end is durable: so its word
-    /// for all that the leader has is also one for its vote. `None`: it does not know that entry yet.
+    /// The highest index that may be acknowledged. A learner withholds the last entry of its
+    /// recovery until the recovery is durable, so that a full acknowledgement also shows that it
+    /// can vote. `None` if that entry is not known yet.
     fn acks_max(&self) -> Option<u64> {
         if self.log.members().voters.contains(&self.config.id) {
             return Some(u64::MAX);
@@ -199,7 +202,7 @@ impl Raft {
         }
     }
 
-    /// Tells the leader what has become durable.
+    /// Acknowledges durable entries to the leader.
     pub(super) fn settle_acks(&mut self, out: &mut Vec<Output>) {
         if !self.follow.ack_due || self.writes.hard().term != self.term {
             return;
@@ -224,13 +227,14 @@ impl Raft {
         self.reach(peer, out);
     }
 
-    /// Reads of this member that no leader will answer any more.
+    /// Fails follower reads that have timed out.
     pub(super) fn expire_reads(&mut self, now: Time, out: &mut Vec<Output>) {
         self.follow.reads.expire(now, out);
     }
 }
 
-/// Whether a leader of `term` can have sent this: consecutive, and terms never go down.
+/// Whether a leader of `term` could have sent these entries: consecutive indexes and non-decreasing
+/// terms.
 fn is_sound(previous: (u64, u64), entries: &[Entry], term: u64) -> bool {
     let (mut index, mut last) = previous;
     for entry in entries {

@@ -1,10 +1,10 @@
-//! What the consensus machine is told and what it wants done.
+//! Inputs, outputs, messages and configuration of the Raft state machine.
 //!
-//! **Durability.** Every [`Output::Persist`] carries a [`Ticket`]; tickets grow by one and writes are
-//! performed in that order. The machine names for each message that it makes which ticket must be
-//! durable first (heartbeats, the leader's own appends, pre-votes and reads need none; append-ok and
-//! vote-ok do) and holds the message back itself until [`Input::Persisted`] covers it: whatever leaves
-//! as [`Output::Send`] may leave at once, and nothing else waits for the disk.
+//! **Durability.** Every [`Output::Persist`] carries a sequential [`Ticket`], and writes are
+//! performed in that order. The state machine holds back messages that depend on a write (append
+//! and vote acknowledgements) until [`Input::Persisted`] covers it. Heartbeats, the leader's
+//! appends, pre-votes and reads depend on none. Any [`Output::Send`] can therefore be sent
+//! immediately.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,51 +15,49 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Span;
 use crate::model::wire::HardState;
 
-/// Largest message, its entries or its piece of a snapshot included.
+/// Size limit of a message, including its entries or snapshot chunk.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Largest proposal. One entry may be larger than [`MESSAGE_BYTES_MAX`]: it then travels alone.
 pub const PROPOSAL_BYTES_MAX: usize = 3 << 19;
 
-/// Most members, learners included.
+/// Maximum number of members, including learners.
 pub const MEMBERS_MAX: usize = 15;
 
-/// Number of a write: they are made durable in this order.
+/// A write's sequence number. Writes become durable in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// Who takes part.
+/// The Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// Those with a vote.
     pub voters: BTreeSet<NodeId>,
-    /// Those that only follow, to catch up before they vote.
+    /// Non-voting members that are catching up.
     pub learners: BTreeSet<NodeId>,
 }
 
 /// What an entry holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
-    /// A new leader's first entry.
+    /// A new leader's no-op entry.
     Nothing,
-    /// From this entry on (not only once it is committed) these are the members.
+    /// A membership change. It takes effect when appended, not when committed.
     Members(Members),
-    /// For the store above.
+    /// An opaque command for the store.
     Command(Arc<[u8]>),
 }
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its place; the first is 1.
+    /// Log index, starting at 1.
     pub index: u64,
-    /// Term of the leader that took it.
+    /// Term of the leader that appended it.
     pub term: u64,
-    /// What it holds.
     pub payload: Payload,
 }
 
-/// A state of the store above, and who took part at that index.
+/// A snapshot of the store and the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// Last index that it holds.
@@ -72,44 +70,42 @@ pub struct Snapshot {
     pub data: Arc<[u8]>,
 }
 
-/// What a member tells another. The shapes are frozen once they have landed.
+/// A Raft message. Its encoding is frozen once released.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// The sender's epoch of the cluster. Raised when a lost majority is given up: who hears of a
-    /// higher one is out ([`Output::Removed`]), who says a lower one is told so.
+    /// The sender's cluster epoch, raised on recovery from quorum loss. A member that sees a higher
+    /// epoch is removed ([`Output::Removed`]); a sender with a lower one is notified.
     pub epoch: u64,
-    /// The sender's term; of a pre-vote request the term that it would campaign in.
+    /// The sender's term. In a pre-vote request, the term that it would campaign in.
     pub term: u64,
-    /// What is told.
     pub body: Body,
 }
 
-/// What is told.
+/// The content of a Raft message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// May I campaign, or (not `pre`) will you vote for me?
+    /// A vote or pre-vote request.
     Vote {
-        /// Nothing is changed by the answer (thesis 9.6).
+        /// A pre-vote, which changes no state (thesis 9.6).
         pre: bool,
-        /// The current leader asked for this campaign: its lease does not count.
+        /// Part of a leadership transfer, so the leader lease does not apply.
         transfer: bool,
         /// Last entry of the candidate's log.
         last_index: u64,
         /// That entry's term.
         last_term: u64,
     },
-    /// The answer.
+    /// The response to `Vote`.
     VoteReply {
-        /// Of which question.
+        /// Whether it responds to a pre-vote.
         pre: bool,
-        /// Yes.
         granted: bool,
-        /// The voter's log was cut, and it may have acknowledged what is missing: its yes counts
-        /// only together with that of every other voter, for then the longest log wins and nothing
-        /// is lost that any disk still has.
+        /// The voter's log is possibly truncated and may lack acknowledged entries. Its vote counts
+        /// only in a unanimous election, where the longest log wins and no entry that survives on
+        /// any disk is lost.
         doubtful: bool,
     },
-    /// Entries behind `previous_index`; none in a heartbeat that only probes.
+    /// Entries after `previous_index`; empty in a probe.
     Append {
         /// Index before the first entry.
         previous_index: u64,
@@ -117,194 +113,178 @@ pub enum Body {
         previous_term: u64,
         /// Consecutive.
         entries: Vec<Entry>,
-        /// What the leader knows to be committed.
+        /// The leader's commit index.
         commit: u64,
     },
-    /// All entries through `index` are durable and the leader's.
+    /// All entries through `index` are durable and match the leader's.
     AppendOk {
         /// Last such index.
         index: u64,
     },
-    /// The entry before the first one is not there, or is another.
+    /// The previous entry is missing or has a different term.
     AppendRejected {
         /// `previous_index` that was refused.
         rejected: u64,
-        /// The last entry that may agree: where to go on trying.
+        /// The last index that may match; the leader retries from there.
         hint_index: u64,
         /// Term at `hint_index`.
         hint_term: u64,
     },
-    /// The leader lives.
+    /// The leader's heartbeat.
     Heartbeat {
         /// Committed and known to be in the receiver's log.
         commit: u64,
-        /// Last entry of the leader's log: what a member whose log was cut must hold before it
-        /// votes again, since all that it ever acknowledged is at or below it.
+        /// The leader's last index. A member with a truncated log must reach it before it votes
+        /// normally again, since it bounds everything that the member acknowledged.
         last: u64,
-        /// Newest read that wants this leader confirmed; 0: none.
+        /// Id of the newest read that awaits leadership confirmation, or 0.
         read: u64,
     },
-    /// So does the follower.
+    /// The response to `Heartbeat`.
     HeartbeatReply {
-        /// Of the heartbeat.
+        /// Echoed from the heartbeat.
         read: u64,
     },
-    /// A piece of a snapshot.
+    /// A snapshot chunk.
     Snapshot {
         /// Last index that the snapshot holds.
         index: u64,
         /// That entry's term.
         term: u64,
-        /// Members as of it.
+        /// The membership at that index.
         members: Members,
-        /// Where the piece begins.
+        /// Byte offset of the chunk.
         offset: u64,
-        /// Length of the whole.
+        /// Length of the whole snapshot.
         total: u64,
-        /// CRC-32 of the whole: pieces of two that differ are never put together.
+        /// CRC-32 of the whole snapshot, so that chunks of different snapshots are never combined.
         checksum: u32,
-        /// The piece.
+        /// The chunk's bytes.
         piece: Vec<u8>,
     },
-    /// What the follower has of it; `total` when all of it is durable.
+    /// Snapshot progress. `offset` equals `total` once the snapshot is durable.
     SnapshotReply {
-        /// Of which snapshot.
+        /// The snapshot's index.
         index: u64,
-        /// The next byte that it wants.
+        /// The next byte expected.
         offset: u64,
     },
-    /// A follower wants to read.
+    /// A follower's read index request.
     Read {
-        /// The follower's number for it.
+        /// Request id, chosen by the follower.
         id: u64,
     },
-    /// It may, once it has applied this index.
+    /// The read may be served once `index` is applied.
     ReadReply {
-        /// Number from the request.
+        /// Id from the request.
         id: u64,
-        /// What must be applied.
+        /// The read index.
         index: u64,
     },
     /// Campaign at once: leadership is handed over (thesis 3.10).
     TimeoutNow,
-    /// The receiver's epoch is over: the answer to whatever it said.
+    /// The response to any message from an obsolete epoch.
     GivenUp,
 }
 
-/// What the machine is told.
+/// An input to the state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The machine's `deadline()` has passed.
     Tick,
-    /// A member tells something. The sender is known by its certificate.
+    /// A message from a member, authenticated by its certificate.
     Message {
-        /// Who.
         from: NodeId,
-        /// What.
         message: Message,
     },
     /// Every write through this one is durable.
     Persisted {
-        /// Its number.
         ticket: Ticket,
     },
-    /// No write from this one on reached the log, and none that was put out before this input will.
+    /// This write and all later ones issued before this input did not and will not reach the log.
     PersistRefused {
         /// The first one that was refused.
         ticket: Ticket,
     },
-    /// A member's address is new or its connection is there again: no need to wait for a deadline.
+    /// A peer has a new address or has reconnected: retry without waiting for a deadline.
     Reachable {
-        /// Who.
         peer: NodeId,
     },
 }
 
-/// What the machine wants done, in this order.
+/// An action for the caller to perform, in order.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Make this durable: one write, answered by [`Input::Persisted`] or [`Input::PersistRefused`].
     Persist {
-        /// Its number.
         ticket: Ticket,
-        /// What is to be written.
         write: Write,
     },
-    /// Tell a member.
+    /// Send a message to a member.
     Send {
-        /// Whom.
         to: NodeId,
-        /// What.
         message: Message,
     },
-    /// These are committed; each comes once and in order.
+    /// Committed entries, each delivered once and in order.
     Committed {
         /// Consecutive.
         entries: Vec<Entry>,
     },
-    /// The leader's snapshot is durable: the store above becomes what it holds.
+    /// The leader's snapshot is durable: replace the store with it.
     Restored {
-        /// The snapshot.
         snapshot: Snapshot,
     },
-    /// This member leads from now on; its own first entry is at `index`.
+    /// This member became leader. Its first entry is at `index`.
     Leads {
-        /// In this term.
         term: u64,
         /// Index of the entry that must be committed before anything is decided.
         index: u64,
     },
-    /// This member does not lead (any more), and knows this leader or none.
+    /// This member is not the leader.
     Follows {
-        /// In this term.
         term: u64,
-        /// Whom.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
     /// A read may be answered once this index is applied.
     ReadReady {
-        /// Which.
         request: RequestId,
-        /// What must be applied.
+        /// The read index.
         index: u64,
     },
     /// A read cannot be answered: there is no leader, or it changed.
     ReadFailed {
-        /// Which.
         request: RequestId,
     },
-    /// A follower is behind what is left of the log: call `Raft::send_snapshot` with a snapshot at
-    /// the applied index.
+    /// A follower needs compacted entries: call `Raft::send_snapshot` with a snapshot at the
+    /// applied index.
     WantSnapshot {
-        /// Who needs it.
         peer: NodeId,
     },
-    /// A learner has caught up and may be given a vote.
+    /// A learner has caught up and may be promoted.
     CaughtUp {
-        /// Who.
         peer: NodeId,
     },
-    /// This member is not among the members any more, or the leader is of a cluster that gave it up.
+    /// This member was removed, or the cluster has moved to a newer epoch without it.
     Removed,
 }
 
-/// One write. All of it is durable, or none of it was.
+/// An atomic write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Entries and what else must not be forgotten.
+    /// Log entries and hard state.
     Log {
         /// Term, vote, commit, where they changed.
         hard_state: Option<HardState>,
-        /// Consecutive; the first one may be at an index that is already there: it replaces that
-        /// entry and all behind it.
+        /// Consecutive. If the first index already exists, it and all later entries are replaced.
         entries: Vec<Entry>,
-        /// What the cut of the log's tail may have lost is there again ([`Recovered::doubt`]):
-        /// forget the cut.
+        /// The entries that a truncation may have lost are restored ([`Recovered::doubt`]): clear
+        /// the truncation marker.
         healed: bool,
     },
-    /// A snapshot from the leader: what is in the log goes unless it holds the snapshot's entry.
+    /// A snapshot from the leader. The log is discarded unless it contains the snapshot's last
+    /// entry.
     Snapshot {
-        /// The snapshot.
         snapshot: Snapshot,
         /// Written with it.
         hard_state: HardState,
@@ -320,24 +300,24 @@ pub enum ProposeError {
     /// Leadership is being handed over.
     #[error("leadership is being handed over")]
     Transferring,
-    /// Too much waits to be committed.
+    /// Too many bytes are uncommitted.
     #[error("too many changes wait to be committed")]
     Full,
     /// Larger than [`PROPOSAL_BYTES_MAX`].
     #[error("the change has {0} bytes, the limit is {PROPOSAL_BYTES_MAX}")]
     TooLarge(usize),
-    /// Another change of the members is not yet committed, or this leader's first entry is not.
+    /// Another membership change, or this leader's first entry, is uncommitted.
     #[error("another change of the managers is under way")]
     ChangeUnderWay,
-    /// The change would leave fewer reachable voters than a majority.
+    /// The change would leave fewer reachable voters than a quorum.
     #[error("the change may leave the managers without a majority")]
     QuorumLost,
-    /// The change makes no sense: the member is not there, is there already, or is behind.
+    /// The member is unknown, already present, or not caught up.
     #[error("there is nothing to be changed, or the member is not ready")]
     BadChange,
 }
 
-/// One change of the members (thesis 4.1: one at a time).
+/// A membership change (thesis 4.1: one at a time).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// A new learner.
@@ -346,44 +326,43 @@ pub enum MemberChange {
     Promote(NodeId),
     /// A voter loses its vote and goes on as a learner.
     Demote(NodeId),
-    /// A member goes.
+    /// Removes a member.
     Remove(NodeId),
 }
 
-/// What a member is told once.
+/// A member's static configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This member.
     pub id: NodeId,
-    /// Seed of its timeouts.
+    /// Seed for randomized timeouts.
     pub seed: [u8; 32],
     /// Epoch of the cluster as the store has it; `Raft::set_epoch` raises it.
     pub epoch: u64,
-    /// Times; [`Timing::default`] is for a LAN and an SD card.
+    /// [`Timing::default`] suits a LAN and an SD card.
     pub timing: Timing,
-    /// Most bytes of entries that are proposed and not committed.
+    /// Limit on uncommitted bytes.
     pub uncommitted_bytes_max: u64,
-    /// Most bytes under way to one follower.
+    /// Limit on bytes in flight to one follower.
     pub in_flight_bytes_max: u64,
 }
 
-/// Times of the protocol.
+/// Protocol intervals and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two heartbeats while a follower has something to hear or to answer.
+    /// Heartbeat interval while a follower is behind or owes a response.
     pub heartbeat: Span,
-    /// Between two heartbeats while all have answered and know what is committed.
+    /// Heartbeat interval once all followers have responded and know the commit index.
     pub heartbeat_idle: Span,
-    /// Shortest election timeout; also how long a leader's word keeps others from being elected.
+    /// Minimum election timeout, and the length of the leader lease.
     pub election_min: Span,
-    /// Longest one: drawn anew, continuously, for each wait.
+    /// Maximum election timeout. Each wait is drawn at random from the range.
     pub election_max: Span,
-    /// Granting a (pre-)vote puts one's own campaign off by at least this …
+    /// Minimum delay of a member's own campaign after it grants a vote or pre-vote.
     pub grant_min: Span,
-    /// … and at most this.
+    /// Maximum of that delay.
     pub grant_max: Span,
-    /// A leader whose own log has not become durable for this long while a majority goes on hands
-    /// leadership over.
+    /// A leader transfers leadership if its disk stalls this long while a quorum makes progress.
     pub slow_disk: Span,
 }
 
@@ -401,29 +380,30 @@ impl Default for Timing {
     }
 }
 
-/// What a member finds on its disk.
+/// The state recovered from disk.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// Term, vote and commit.
     pub hard_state: HardState,
     /// The newest snapshot.
     pub snapshot: Option<Snapshot>,
-    /// The entries behind it.
+    /// The entries after the snapshot.
     pub entries: Vec<Entry>,
-    /// The log's tail was cut behind this index: one among several neither votes nor campaigns
-    /// until it holds the leader's last entry as of first contact.
+    /// The log was truncated after this index. Unless it is the only voter, the member's vote
+    /// counts only in a unanimous election until it holds the leader's last entry as of first
+    /// contact.
     pub doubt: Option<u64>,
 }
 
-/// What was found in the log cannot be used.
+/// Why a recovered log is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
     /// Entries are not consecutive.
     #[error("the log goes on at entry {found} instead of {wanted}")]
     Gap {
-        /// What should come.
+        /// The expected index.
         wanted: u64,
-        /// What came.
+        /// The actual index.
         found: u64,
     },
     /// An entry's term is lower than the one before it, or higher than the newest that was seen.

@@ -1,4 +1,4 @@
-//! The leader: how one begins, what it does at each heartbeat, how leadership is handed over.
+//! The leader role: taking office, heartbeats and leadership transfer.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,23 @@ use super::{Raft, Role, quorum};
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 
-/// What only a leader has.
+/// Leader state.
 #[derive(Debug)]
 pub(super) struct Leader {
-    /// Its own first entry; of a sole voter the last one that it found.
+    /// Index of this term's first entry. For a sole voter, the last existing entry.
     pub(super) first: u64,
     pub(super) peers: BTreeMap<NodeId, Progress>,
     pub(super) reads: LeaderReads,
-    /// The snapshot that followers are sent.
+    /// The snapshot being sent to followers.
     pub(super) sending: Option<Sending>,
-    /// When all were sent a heartbeat last, and what was committed then.
+    /// Time and commit index of the last heartbeat broadcast.
     beaten: (Time, u64),
     handing: Option<Handing>,
-    /// Not before this is leadership offered to another because this disk stalls.
+    /// Earliest time of the next transfer attempt caused by a stalled disk.
     offer_at: Time,
 }
 
-/// Leadership is being handed over.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 struct Handing {
     to: NodeId,
@@ -34,8 +34,8 @@ struct Handing {
 }
 
 impl Raft {
-    /// When the next heartbeat is due. Most of the time nobody has anything to hear but that the leader
-    /// lives: for that few are enough. One that gets lost is followed by others soon.
+    /// When the next heartbeat is due. An idle cluster uses the longer interval; after a lost
+    /// heartbeat the shorter one applies.
     pub(super) fn beat_due(&self, leader: &Leader) -> Option<Time> {
         let (timing, voters) = (self.config.timing, &self.log.members().voters);
         let (at, commit) = leader.beaten;
@@ -49,8 +49,8 @@ impl Raft {
         (!leader.peers.is_empty()).then(|| at + wait)
     }
 
-    /// The only voter leads at once, in a new term: nobody else can have got a vote in it. All that
-    /// is durable is committed.
+    /// A sole voter becomes leader immediately in a new term, in which no one else can have a vote.
+    /// Everything durable is committed.
     pub(super) fn lead_alone(&mut self, now: Time, out: &mut Vec<Output>) {
         if self.is_leader() || !self.is_alone() {
             return;
@@ -61,7 +61,7 @@ impl Raft {
         self.become_leader(now, out);
     }
 
-    /// Leads in the term at hand (paper 5.2): from now on, with an entry of its own (paper 8).
+    /// Becomes leader in the current term (paper 5.2) and appends a no-op entry (paper 8).
     pub(super) fn become_leader(&mut self, now: Time, out: &mut Vec<Output>) {
         let last = self.log.last();
         let is_alone = self.is_alone();
@@ -95,7 +95,7 @@ impl Raft {
         leader.handing = leader.handing.filter(|handing| now < handing.until);
         leader.forget_snapshot(now, timing.election_max);
         if !quorum::reached(&self.log.members().voters, |voter| self.is_active(now, voter)) {
-            // Check-quorum (thesis 6.2): somebody else may lead by now.
+            // Check-quorum (thesis 6.2): another member may be leader by now.
             return self.become_follower(now, self.term, None, out);
         }
         self.leave_slow_disk(now);
@@ -103,7 +103,7 @@ impl Raft {
         self.beat(out);
     }
 
-    /// Tells all followers that the leader lives, and what is committed.
+    /// Sends a heartbeat with the commit index to every follower.
     pub(super) fn beat(&self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         for to in leader.peers.keys() {
@@ -132,7 +132,8 @@ impl Raft {
         }
     }
 
-    /// Heard of within the longest election timeout. It itself always is.
+    /// Whether the member responded within the maximum election timeout. Always true for the leader
+    /// itself.
     #[must_use]
     pub fn is_active(&self, now: Time, member: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
@@ -140,8 +141,8 @@ impl Raft {
         member == self.config.id || leader.peers.get(&member).is_some_and(fresh)
     }
 
-    /// Whether a member is heard of, and has answered since this leader was elected: what is about to
-    /// hang on it must not hang on one that was gone before.
+    /// Whether the member is active and has responded since this leader's election. Decisions must
+    /// not rely on a member that was already down before.
     #[must_use]
     pub fn has_answered(&self, now: Time, member: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
@@ -149,7 +150,7 @@ impl Raft {
         member == self.config.id || (answered && self.is_active(now, member))
     }
 
-    /// Whether a proposal is taken now.
+    /// Checks that proposals are accepted now.
     pub(super) fn may_propose(&self) -> Result<(), ProposeError> {
         let Role::Leader(leader) = &self.role else { return Err(ProposeError::NotLeader) };
         match leader.handing {
@@ -159,17 +160,18 @@ impl Raft {
         }
     }
 
-    /// Whether a proposal would be taken now, if it is not too large.
+    /// Whether a proposal within the size limits would be accepted now.
     #[must_use]
     pub fn takes_proposals(&self) -> bool {
         self.may_propose().is_ok()
     }
 
-    /// Hands leadership over (thesis 3.10): to the voter that is named, or to the most up-to-date one
-    /// that is heard of. Given up after the longest election timeout.
+    /// Transfers leadership (thesis 3.10) to `to`, or to the most up-to-date active voter. The
+    /// transfer is abandoned after the maximum election timeout.
     ///
     /// # Errors
-    /// When it does not lead, is at it already, or there is nobody to hand over to.
+    /// When this member is not the leader, a transfer is in progress, or there is no eligible
+    /// target.
     pub fn transfer(
         &mut self,
         now: Time,
@@ -183,7 +185,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Who can take over: of those that are heard of the one with the longest log.
+    /// Picks the transfer target: the active voter with the longest log.
     fn successor(&self, now: Time, named: Option<NodeId>) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let voters = &self.log.members().voters;
@@ -200,7 +202,7 @@ impl Raft {
         self.hand_over_when_ready(to, out);
     }
 
-    /// The successor has the whole log: it may campaign.
+    /// Tells the transfer target to campaign once it has the whole log.
     pub(super) fn hand_over_when_ready(&self, peer: NodeId, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         let Some(progress) = leader.peers.get(&peer) else { return };
@@ -210,7 +212,7 @@ impl Raft {
         }
     }
 
-    /// This log is stuck while a majority goes on without it: another should lead.
+    /// Starts a transfer if the local disk is stalled while a quorum makes progress.
     fn leave_slow_disk(&mut self, now: Time) {
         let is_stuck = self.writes.stalled_for(now) >= self.config.timing.slow_disk
             && self.commit > self.writes.durable();
@@ -223,13 +225,13 @@ impl Raft {
             peer.flow == Flow::Replicate && last - peer.matched.min(last) <= super::members::NEAR
         });
         if leader.handing.is_none() && now >= leader.offer_at && is_whole {
-            // While it is offered nothing new is taken: between two offers there is time for that.
+            // Proposals are refused during a transfer, so leave time between attempts.
             leader.offer_at = until + timing.slow_disk;
             leader.handing = Some(Handing { to, until });
         }
     }
 
-    /// A leader without a vote is done: it hands over and follows.
+    /// Hands over and steps down, for a leader that is no longer a voter.
     pub(super) fn resign(&mut self, now: Time, out: &mut Vec<Output>) {
         let to = self.successor(now, None);
         let last = self.log.last();

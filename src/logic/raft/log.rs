@@ -1,21 +1,21 @@
-//! The log in memory: what is behind the newest snapshot, and who takes part as of each entry.
+//! The in-memory Raft log: the entries after the last compaction, and the membership as of each.
 //!
-//! Not what is durable of it: that is [`Writes`](super::writes::Writes).
+//! Durability is tracked separately, by [`Writes`](super::writes::Writes).
 //!
-//! **Invariants:** indexes are consecutive and begin behind `base`; terms never go down. The first
-//! of `members` is what holds at `base`, the others are entries of the log, in order.
+//! **Invariants:** indexes are consecutive and start after `base`; terms never decrease. The first
+//! of `members` is the membership at `base`; the rest come from log entries, in order.
 
 use std::collections::VecDeque;
 
 use super::io::{Entry, Members, Payload, RecoverError, Snapshot};
 
-/// What an entry takes besides its payload: index, term, kind and length in a message.
+/// Per-entry overhead in a message: index, term, kind and length.
 pub(super) const ENTRY_OVERHEAD: u64 = 32;
 
-/// What a member takes in an entry.
+/// Bytes per member in a membership entry.
 const MEMBER_BYTES: u64 = 20;
 
-/// An entry, and how many bytes of entries there are up to its end.
+/// An entry and the cumulative size of the log through it.
 #[derive(Debug)]
 struct Kept {
     entry: Entry,
@@ -32,7 +32,7 @@ pub(super) struct Log {
     members: VecDeque<(u64, Members)>,
 }
 
-/// Bytes that an entry is counted as.
+/// The accounted size of an entry.
 pub(super) fn size(payload: &Payload) -> u64 {
     let bytes = match payload {
         Payload::Nothing => 0,
@@ -46,7 +46,7 @@ pub(super) fn size(payload: &Payload) -> u64 {
 }
 
 impl Log {
-    /// What was recovered.
+    /// Builds the log from recovered state.
     pub(super) fn new(
         snapshot: Option<Snapshot>,
         entries: Vec<Entry>,
@@ -74,7 +74,7 @@ impl Log {
         Ok(log)
     }
 
-    /// The index before the first entry that is still there.
+    /// The index just before the first retained entry.
     pub(super) const fn base(&self) -> u64 {
         self.base
     }
@@ -89,12 +89,12 @@ impl Log {
         self.entries.back().map_or(self.base_term, |last| last.entry.term)
     }
 
-    /// Where the entry is in `entries`; those before `base` are in no place.
+    /// The entry's position in `entries`; `None` at or before `base`.
     fn place(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.base + 1)?).ok()
     }
 
-    /// Term of an entry that is there, or of the one just before the first.
+    /// Term of a retained entry, or of `base`.
     pub(super) fn term(&self, index: u64) -> Option<u64> {
         if index == self.base {
             return Some(self.base_term);
@@ -102,7 +102,7 @@ impl Log {
         self.entries.get(self.place(index)?).map(|kept| kept.entry.term)
     }
 
-    /// Up to where the bytes go; clamped to what is there.
+    /// Cumulative bytes through `index`, clamped to the retained range.
     fn end(&self, index: u64) -> u64 {
         match self.place(index.min(self.last())) {
             Some(place) => self.entries.get(place).map_or(self.base_end, |kept| kept.end),
@@ -110,19 +110,19 @@ impl Log {
         }
     }
 
-    /// Bytes of the entries behind `after`, through `through`.
+    /// Size of the entries in `(after, through]`.
     pub(super) fn bytes(&self, after: u64, through: u64) -> u64 {
         self.end(through).saturating_sub(self.end(after))
     }
 
-    /// The entries behind `after`, through `through`; from the first one that is there.
+    /// The retained entries in `(after, through]`.
     pub(super) fn entries(&self, after: u64, through: u64) -> Vec<Entry> {
         let place = |index: u64| self.place(index + 1).unwrap_or(0).min(self.entries.len());
         let (from, to) = (place(after), place(through));
         self.entries.range(from..to.max(from)).map(|kept| kept.entry.clone()).collect()
     }
 
-    /// The entries behind `after` that fit into `bytes`, at least one if there is one.
+    /// The entries after `after` that fit in `bytes`, but at least one if any exists.
     pub(super) fn batch(&self, after: u64, bytes: u64) -> Vec<Entry> {
         let limit = self.end(after).saturating_add(bytes);
         let fit = self.entries.partition_point(|kept| kept.end <= limit);
@@ -130,7 +130,7 @@ impl Log {
         self.entries(after, through.max(after + 1))
     }
 
-    /// Takes the next entry in.
+    /// Appends the next entry.
     pub(super) fn push(&mut self, entry: Entry) {
         debug_assert_eq!(entry.index, self.last() + 1, "indexes are consecutive");
         debug_assert!(entry.term >= self.last_term(), "terms never go down");
@@ -141,7 +141,7 @@ impl Log {
         self.entries.push_back(Kept { entry, end });
     }
 
-    /// Drops what is behind `through`.
+    /// Drops the entries after `through`.
     pub(super) fn truncate(&mut self, through: u64) {
         let keep = self.place(through + 1).unwrap_or(0);
         self.entries.truncate(keep);
@@ -150,7 +150,7 @@ impl Log {
         }
     }
 
-    /// Drops what is at or below `through`.
+    /// Drops the entries at or before `through`.
     pub(super) fn compact(&mut self, through: u64) {
         while let Some(kept) = self.entries.pop_front_if(|kept| kept.entry.index <= through) {
             (self.base, self.base_term, self.base_end) =
@@ -161,7 +161,7 @@ impl Log {
         }
     }
 
-    /// Where to cut so that at most `bytes` of entries stay up to `through`.
+    /// The compaction point that retains at most `bytes` of entries up to `through`.
     pub(super) fn tail(&self, through: u64, bytes: u64) -> u64 {
         let limit = self.end(through).saturating_sub(bytes);
         if self.base_end >= limit {
@@ -171,14 +171,14 @@ impl Log {
         (self.base + u64::try_from(gone).unwrap_or(u64::MAX) + 1).min(through)
     }
 
-    /// Begins anew behind a snapshot.
+    /// Empties the log and restarts it after a snapshot.
     pub(super) fn reset(&mut self, index: u64, term: u64, members: Members) {
         (self.base, self.base_term) = (index, term);
         self.entries.clear();
         self.members = VecDeque::from([(index, members)]);
     }
 
-    /// Who takes part, as of the last entry.
+    /// The latest membership.
     pub(super) fn members(&self) -> &Members {
         self.members.back().map_or(&NOBODY, |(_, members)| members)
     }
@@ -188,14 +188,14 @@ impl Log {
         self.members.back().map_or(self.base, |(at, _)| *at)
     }
 
-    /// Who takes part as of an entry; of one before `base`: as of `base`.
+    /// The membership as of `index`, or as of `base` for earlier indexes.
     pub(super) fn members_at(&self, index: u64) -> &Members {
         let found = self.members.iter().rev().find(|(at, _)| *at <= index);
         found.or_else(|| self.members.front()).map_or(&NOBODY, |(_, members)| members)
     }
 
-    /// The last entry at or before `index` whose term is not above `term`, and its term: where two
-    /// logs may still agree (paper 5.3, the end: a whole term is skipped in one round).
+    /// The last entry at or before `index` with a term of at most `term`, and its term. This is
+    /// where two logs may still match (end of paper 5.3: skips a whole term per round trip).
     pub(super) fn agree(&self, index: u64, term: u64) -> (u64, u64) {
         let fit = self.entries.partition_point(|kept| kept.entry.term <= term);
         let found = (self.base + u64::try_from(fit).unwrap_or(u64::MAX)).min(index).max(self.base);
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
     use crate::base::id::NodeId;
 
-    /// What a log does, on a plain list of all entries there ever were.
+    /// A reference model that keeps all entries in a plain list.
     #[derive(Debug, Default)]
     struct Model {
         base: u64,
@@ -299,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_log_is_a_list(steps in proptest::collection::vec(step(), 0..30)) {
+        fn log_matches_reference_model(steps in proptest::collection::vec(step(), 0..30)) {
             let mut model = Model::default();
             let mut log = Log::new(None, Vec::new(), 0).expect("nothing");
             for step in steps {
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_and_a_term_that_goes_down_are_errors() {
+    fn index_gaps_and_invalid_terms_are_errors() {
         let entry = |index, term| Entry { index, term, payload: Payload::Nothing };
         let found = |entries| Log::new(None, entries, 5).map(|log| log.last());
         assert_eq!(found(vec![entry(1, 1), entry(2, 5)]), Ok(2));

@@ -1,8 +1,8 @@
-//! Changes of the members, one at a time (thesis 4.1 to 4.4, and Ongaro's correction of July 2015: a
+//! Single-server membership changes (thesis 4.1 to 4.4, with Ongaro's correction of July 2015: a
 //! leader first commits an entry of its own term).
 //!
-//! **Invariant:** members hold from the entry on, committed or not; an entry that is cut gives back
-//! what was before it. There is never more than one change that is not committed.
+//! **Invariant:** a membership takes effect when its entry is appended, committed or not, and
+//! truncating the entry restores the previous one. At most one change is uncommitted.
 
 use std::collections::BTreeSet;
 
@@ -12,49 +12,49 @@ use super::{Raft, Role, quorum};
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 
-/// A learner is ready for a vote when it is at most this many entries behind.
+/// A learner may be promoted when it is at most this many entries behind.
 pub(super) const NEAR: u64 = 64;
 
-/// Most that are told at a time that they are no members any more; the next one asks again.
+/// Limit on removed members being notified at once. Any others retry.
 const LEAVING_MAX: usize = MEMBERS_MAX;
 
 impl Members {
-    /// The first member of a cluster.
+    /// A membership with a single voter.
     #[must_use]
     pub fn sole(id: NodeId) -> Self {
         Self { voters: BTreeSet::from([id]), learners: BTreeSet::new() }
     }
 
-    /// Whether it takes part, with or without a vote.
+    /// Whether `id` is a voter or a learner.
     #[must_use]
     pub fn contains(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
 
-    /// Whether it is the only one with a vote.
+    /// Whether `id` is the only voter.
     #[must_use]
     pub fn is_sole_voter(&self, id: NodeId) -> bool {
         self.voters.len() == 1 && self.voters.contains(&id)
     }
 
-    /// Nobody takes part: a member that has not heard of the cluster yet.
+    /// True on a node that has not yet received any membership.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.voters.is_empty() && self.learners.is_empty()
     }
 
-    /// How many of these take no part in `next`.
+    /// How many of these members are missing from `next`.
     #[must_use]
     pub fn lost(&self, next: &Self) -> usize {
         self.all().into_iter().filter(|id| !next.contains(*id)).count()
     }
 
-    /// All of them, in order of their ids.
+    /// Voters and learners, in id order.
     fn all(&self) -> BTreeSet<NodeId> {
         self.voters.union(&self.learners).copied().collect()
     }
 
-    /// After a change; `None` when it makes no sense.
+    /// The membership after `change`; `None` if the change is invalid.
     fn changed(&self, change: MemberChange) -> Option<Self> {
         let mut new = self.clone();
         let is_fine = match change {
@@ -71,26 +71,26 @@ impl Members {
 }
 
 impl Raft {
-    /// Begins a cluster, with this member as its only one; a log from before there were members goes
-    /// on. Without effect when there are members already.
+    /// Bootstraps a cluster with this node as its only member, keeping a log that predates
+    /// membership entries. Does nothing if there are members already.
     pub fn bootstrap(&mut self, now: Time, out: &mut Vec<Output>) {
         if self.log.members().is_empty() {
             self.become_sole(now, out);
         }
     }
 
-    /// Gives a lost majority up: this member becomes the only one, in a new epoch, and all that it
-    /// holds is committed. A lower epoch than the present one is not taken.
+    /// Recovers from quorum loss: this node becomes the only member in a new epoch, and its whole
+    /// log is committed. The epoch never decreases.
     pub fn force_new_cluster(&mut self, now: Time, epoch: u64, out: &mut Vec<Output>) {
         if self.retired || self.follow.is_restoring() {
             return;
         }
-        // Nobody is told of the epoch before this member cannot forget it.
+        // Do not reveal the new epoch until it is durable.
         self.forcing = Some((epoch, self.log.last() + 1));
         self.become_sole(now, out);
     }
 
-    /// The entry that gives a lost majority up is durable, or was refused.
+    /// Switches to the new epoch once its entry is durable, or abandons it if the write failed.
     pub(super) fn settle_epoch(&mut self) {
         let Some((epoch, index)) = self.forcing else { return };
         if self.writes.durable() >= index {
@@ -115,11 +115,11 @@ impl Raft {
         self.flush(now, out);
     }
 
-    /// Appends a change of the members in memory and tells its index; [`Raft::flush`] then writes
-    /// and sends it.
+    /// Appends a membership change in memory and returns its index. [`Raft::flush`] then writes and
+    /// sends it.
     ///
     /// # Errors
-    /// When it is not taken; nothing is changed.
+    /// When the change is refused; the state is then unchanged.
     pub fn change_members(&mut self, now: Time, change: MemberChange) -> Result<u64, ProposeError> {
         self.may_propose()?;
         let Role::Leader(leader) = &self.role else { return Err(ProposeError::NotLeader) };
@@ -146,7 +146,7 @@ impl Raft {
         if let (MemberChange::Demote(id), Role::Leader(leader)) = (change, &mut self.role)
             && let Some(peer) = leader.peers.get_mut(&id)
         {
-            // Nobody asked for its vote back.
+            // Suppress `CaughtUp`, so the demoted member is not promoted again.
             peer.caught_up = true;
         }
         Ok(index)
@@ -154,12 +154,12 @@ impl Raft {
 
     fn is_near(&self, peer: &Progress) -> bool {
         let is_whole = !matches!(peer.flow, Flow::Snapshot { .. }) && peer.matched > 0;
-        // With a vote that does not count a majority could be lost that is there.
+        // Promoting a member whose vote does not count yet could lose a working quorum.
         let is_whole = is_whole && peer.holds_its_beginning() && peer.is_sure();
         is_whole && self.log.last().saturating_sub(peer.matched) <= NEAR
     }
 
-    /// A learner was not ready for its vote after all.
+    /// Re-arms `CaughtUp` for a learner that turned out not to be ready.
     fn tell_again(&mut self, id: NodeId) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&id)
@@ -168,7 +168,7 @@ impl Raft {
         }
     }
 
-    /// A learner has caught up; told once.
+    /// Emits `CaughtUp` once for a learner that has caught up.
     pub(super) fn tell_caught_up(&mut self, peer: NodeId, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         let is_news = self.log.members().learners.contains(&peer)
@@ -181,14 +181,14 @@ impl Raft {
         }
     }
 
-    /// Follows the members: whom this leader sends to. Who is none any more is still sent to, until
-    /// it knows ([`Raft::part`]) or the members change again.
+    /// Syncs the leader's peers with the membership. A removed member stays a peer until it learns
+    /// of its removal ([`Raft::part`]) or the membership changes again.
     pub(super) fn sync_peers(&mut self, now: Time) {
         let next = self.log.last() + 1;
         let members = self.log.members().all();
         let Role::Leader(leader) = &mut self.role else { return };
         for id in members.iter().filter(|id| **id != self.config.id) {
-            // Who left may have emptied its log since: nothing that is known of it counts any more.
+            // A re-added member may have erased its log, so reset its progress.
             if leader.peers.get(id).is_none_or(|peer| peer.leaving) {
                 leader.peers.insert(*id, Progress::new(now, next));
             }
@@ -199,8 +199,8 @@ impl Raft {
         }
     }
 
-    /// Somebody that is no member any more asks for votes: it was silent when its removal was
-    /// committed, and would ask for ever. It gets the log until it knows.
+    /// Handles a vote request from a member that missed its own removal and would campaign forever:
+    /// replicates to it until it learns.
     pub(super) fn tell_that_it_left(&mut self, now: Time, id: NodeId) {
         let next = self.log.last() + 1;
         let is_member = self.log.members().contains(id);
@@ -214,7 +214,7 @@ impl Raft {
         peer.leaving = true;
     }
 
-    /// What a committed change of the members brings with it.
+    /// Acts on a committed membership change.
     pub(super) fn members_committed(&mut self, now: Time, out: &mut Vec<Output>) {
         if !self.is_leader() || self.log.members_index() > self.commit {
             return;
@@ -225,8 +225,8 @@ impl Raft {
         }
     }
 
-    /// Parts from those that are no members any more: once they hold the entry that says so and are
-    /// told that it is committed, or when they are silent.
+    /// Drops removed peers once they hold the removal entry and have been sent its commit, or have
+    /// timed out.
     pub(super) fn part(&mut self, now: Time, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         let index = self.log.members_index();

@@ -1,25 +1,25 @@
-//! The consensus machine: one member's part of Raft (Ongaro and Ousterhout 2014 "paper", Ongaro's
-//! thesis 2014), with pre-votes, check-quorum, reads without a lease, pipelined appends, learners,
-//! changes of one member at a time, snapshots in pieces and handing over.
+//! The Raft state machine of one member (Ongaro and Ousterhout 2014, "paper"; Ongaro's 2014
+//! "thesis"), with pre-vote, check-quorum, ReadIndex reads, pipelined appends, learners,
+//! single-server membership changes, chunked snapshots and leadership transfer.
 //!
-//! It decides; it neither sends nor writes: [`Input`]s come in, [`Output`]s go out, and time is an
-//! argument. It is not the store: commands are opaque.
+//! It performs no I/O: it consumes [`Input`]s, produces [`Output`]s, and takes the time as an
+//! argument. Commands are opaque to it.
 //!
-//! **What waits for the disk** is not queued but read off the state, so it has a bound: one vote, one
-//! acknowledgement (the highest) and one snapshot may wait, and [`Raft::flush`] lets go what has
-//! become true. A vote and an acknowledgement leave only when term, vote and entries are durable; a
-//! candidate counts its own vote, and a leader its own log, only then; a leader's entries leave only
-//! when its term is durable. A candidate asks with the *durable* end of its log, so it may ask before
-//! its own vote is durable: should it crash and ask again in the same term, an old grant still holds.
+//! **Messages that wait for the disk** are derived from state rather than queued, so they are
+//! bounded: one vote, one acknowledgement (the highest) and one snapshot. [`Raft::flush`] releases
+//! them. Votes and acknowledgements are sent only when term, vote and entries are durable, and only
+//! then does a candidate count its own vote or a leader its own log. A leader sends entries only
+//! when its term is durable. A candidate campaigns with its last *durable* index, so it may request
+//! votes before its own is durable: if it crashes and campaigns again in the same term, earlier
+//! grants remain valid.
 //!
-//! **A sole voter** leads at once, holds all its log for committed and writes its term with its
-//! first entry.
+//! **A sole voter** becomes leader immediately, treats its whole log as committed, and persists its
+//! term with its first entry.
 //!
-//! **A write is put out only when something needs it** (`write_due`): nothing is retried by itself
-//! on a disk that refuses.
+//! **Writes are issued only on demand** (`write_due`), so a failing disk causes no retry loop.
 //!
-//! **Invariants:** `delivered` <= `commit` <= the log's last index. Nothing at or below `commit` is
-//! ever cut. A member leads at most once in a term.
+//! **Invariants:** `delivered` <= `commit` <= the last log index. Entries at or below `commit` are
+//! never truncated. A member becomes leader at most once per term.
 
 pub mod codec;
 mod election;
@@ -40,7 +40,7 @@ mod writes;
 
 use std::sync::Arc;
 
-/// Bytes of entries in one write to the disk, if they are more than one.
+/// Size limit of a disk write. A single entry may exceed it.
 const WRITE_BYTES_MAX: u64 = 2 << 20;
 
 pub use self::read::READS_MAX;
@@ -60,17 +60,17 @@ use crate::base::rng::Rng;
 use crate::base::time::{Span, Time};
 use crate::model::wire::HardState;
 
-/// Highest term; what says a higher one is not heard. Far above what elections can reach.
+/// Messages with a higher term are ignored. Elections cannot realistically reach it.
 pub const TERM_MAX: u64 = 1 << 62;
 
-/// Highest index that is taken from another member.
+/// Highest index accepted from another member.
 pub const INDEX_MAX: u64 = 1 << 62;
 
-/// What a member is doing.
+/// A member's Raft role.
 #[derive(Debug)]
 enum Role {
     Follower,
-    /// Asks whether it may campaign (thesis 9.6).
+    /// Running a pre-vote (thesis 9.6).
     PreCandidate {
         granted: Granted,
     },
@@ -80,17 +80,17 @@ enum Role {
     Leader(Box<Leader>),
 }
 
-/// Whether what was acknowledged may be lost.
+/// Whether the log is possibly truncated, so that acknowledged entries may be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Doubt {
     None,
-    /// No leader was heard of since the start that a majority follows.
+    /// The extent is unknown: no leader confirmed by a quorum has made contact since startup.
     Unmeasured,
     /// Until the log is durable through this index.
     Until(u64),
 }
 
-/// One member.
+/// One Raft member.
 #[derive(Debug)]
 pub struct Raft {
     config: Config,
@@ -98,36 +98,36 @@ pub struct Raft {
     term: u64,
     vote: Option<NodeId>,
     commit: u64,
-    /// Put out as [`Output::Committed`] through here.
+    /// The last index emitted as [`Output::Committed`].
     delivered: u64,
     log: Log,
     writes: Writes,
     role: Role,
     leader: Option<NodeId>,
-    /// When that leader was last heard of.
+    /// Time of the last contact with that leader.
     heard: Option<Time>,
-    /// When the wait for a leader or for votes is over.
+    /// The election deadline.
     election_at: Option<Time>,
     follow: Follow,
     doubt: Doubt,
-    /// Something waits for a write.
+    /// A write is needed.
     write_due: bool,
-    /// The disk refused: what only wants to go on waits until then.
+    /// After a failed write, optional writes wait until this time.
     retry_at: Time,
-    /// Said once at the start who leads.
+    /// The initial role has been announced.
     started: bool,
-    /// The cluster gave this member up.
+    /// The cluster moved to a newer epoch without this member.
     retired: bool,
-    /// A new epoch, and the index of the entry that it begins with: not durable yet.
+    /// A pending new epoch, and the index of its first entry, which is not durable yet.
     forcing: Option<(u64, u64)>,
 }
 
 impl Raft {
-    /// With what was found on the disk. What of it is committed comes as [`Output::Committed`] of
-    /// the first step; [`Raft::deadline`] asks for that step.
+    /// Starts from recovered state. Committed entries are emitted as [`Output::Committed`] on the
+    /// first step, which [`Raft::deadline`] requests.
     ///
     /// # Errors
-    /// When the entries are not what follows the snapshot: the node must not go on.
+    /// When the entries do not follow the snapshot. The node must not continue.
     pub fn new(config: Config, recovered: Recovered, now: Time) -> Result<Self, RecoverError> {
         let Recovered { hard_state, snapshot, entries, doubt } = recovered;
         let term = hard_state.term.max(snapshot.as_ref().map_or(0, |it| it.term));
@@ -163,7 +163,7 @@ impl Raft {
         Ok(raft)
     }
 
-    /// Takes an input in. Never blocks, never fails.
+    /// Processes an input. Never blocks or fails.
     pub fn step(&mut self, now: Time, input: Input, out: &mut Vec<Output>) {
         if self.retired {
             return;
@@ -195,10 +195,10 @@ impl Raft {
         }
     }
 
-    /// Appends a command in memory and tells its index; [`Raft::flush`] then writes and sends it.
+    /// Appends a command in memory and returns its index. [`Raft::flush`] then writes and sends it.
     ///
     /// # Errors
-    /// When it is not taken; nothing is changed.
+    /// When the proposal is refused; the state is then unchanged.
     pub fn propose(&mut self, now: Time, data: Arc<[u8]>) -> Result<u64, ProposeError> {
         self.may_propose()?;
         if data.len() > PROPOSAL_BYTES_MAX {
@@ -210,7 +210,7 @@ impl Raft {
         if waiting > 0 && waiting.saturating_add(log::size(&payload)) > limit {
             return Err(ProposeError::Full);
         }
-        // Others may commit without this disk.
+        // A quorum can commit without this disk, so bound its backlog separately.
         if self.undurable_bytes() > follow::UNDURABLE_BYTES_MAX {
             return Err(ProposeError::Full);
         }
@@ -222,8 +222,8 @@ impl Raft {
         self.log.bytes(self.writes.durable(), self.log.last())
     }
 
-    /// Puts out what can be: votes and acknowledgements that have become true, appends, one
-    /// [`Output::Persist`] for all that is new (group commit), and what was committed.
+    /// Emits all pending output: votes and acknowledgements that became durable, appends, one
+    /// [`Output::Persist`] for everything new (group commit), and committed entries.
     pub fn flush(&mut self, now: Time, out: &mut Vec<Output>) {
         if self.retired {
             return;
@@ -242,7 +242,7 @@ impl Raft {
         self.deliver(now, out);
     }
 
-    /// What is new goes to the disk, if something waits for that.
+    /// Writes new state to disk, if a write is needed.
     fn write(&mut self, now: Time, out: &mut Vec<Output>) {
         let healed = self.heals();
         let heals_now = healed && !self.is_alone() && now >= self.retry_at;
@@ -251,18 +251,18 @@ impl Raft {
         }
         let last = self.log.last();
         let mut through = self.writes.queued();
-        // A torn write must not leave a commit index behind the log's end.
+        // A torn write must not leave the commit index past the end of the log.
         let hard = HardState { term: self.term, vote: self.vote, commit: self.commit.min(through) };
         let mut old = self.writes.queued_hard();
         let news = (hard.term, hard.vote) != (old.term, old.vote);
-        // A sole voter's log is all committed when it starts again.
+        // A sole voter's whole log counts as committed on restart.
         let commit = hard.commit != old.commit && through < last && !self.is_alone();
         if through >= last && !news && !healed {
             return;
         }
         let mut hard_state = (news || commit).then_some(hard);
         loop {
-            // The disk takes a write whole or refuses it whole.
+            // Each write is atomic.
             let entries = self.log.batch(through, WRITE_BYTES_MAX);
             through = entries.last().map_or(last, |entry| entry.index);
             let healed = healed && through == last;
@@ -276,19 +276,19 @@ impl Raft {
         }
     }
 
-    /// Asks for a write of term and vote, unless they are on their way.
+    /// Requests a write of term and vote, unless one is queued.
     fn need_hard_state(&mut self) {
         let queued = self.writes.queued_hard();
         self.write_due |= (queued.term, queued.vote) != (self.term, self.vote);
     }
 
-    /// Term and vote are durable as they are now.
+    /// Whether the current term and vote are durable.
     fn is_hard_state_durable(&self) -> bool {
         let hard = self.writes.hard();
         (hard.term, hard.vote) == (self.term, self.vote)
     }
 
-    /// All through `ticket` is durable.
+    /// Handles completion of all writes through `ticket`.
     fn persisted(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
         let done = self.writes.persisted(ticket);
         if done.healed {
@@ -299,9 +299,9 @@ impl Raft {
         self.commit_by_count(out);
     }
 
-    /// Nothing from `ticket` on was written: the log goes back to what is durable or committed. Who
-    /// leads others steps down; a sole voter goes on in a new term, since entries of this one may
-    /// have been seen.
+    /// Handles the failure of all writes from `ticket` on: truncates the log to what is durable or
+    /// committed. A leader with other voters steps down. A sole voter continues in a new term,
+    /// since entries of the old one may have been seen.
     fn refused(&mut self, now: Time, ticket: Ticket, out: &mut Vec<Output>) {
         if !self.writes.refused(ticket) {
             return;
@@ -336,7 +336,7 @@ impl Raft {
         index
     }
 
-    /// Cuts the log behind `through`.
+    /// Truncates the log after `through`.
     fn truncate(&mut self, through: u64) {
         assert!(through >= self.commit, "invariant: what is committed is never cut");
         self.log.truncate(through);
@@ -344,7 +344,7 @@ impl Raft {
         self.follow.truncate(through);
     }
 
-    /// What is newly committed goes up.
+    /// Emits newly committed entries.
     fn deliver(&mut self, now: Time, out: &mut Vec<Output>) {
         if self.commit <= self.delivered {
             return;
@@ -366,7 +366,7 @@ impl Raft {
         out.push(Output::Send { to, message });
     }
 
-    /// A span drawn continuously.
+    /// A uniformly random duration in `min..=max`.
     fn draw(&mut self, min: Span, max: Span) -> Span {
         Span(min.0.saturating_add(self.rng.below(max.0.saturating_sub(min.0).saturating_add(1))))
     }
@@ -375,62 +375,59 @@ impl Raft {
         now + self.draw(self.config.timing.election_min, self.config.timing.election_max)
     }
 
-    /// The only voter is this member.
+    /// Whether this member is the only voter.
     fn is_alone(&self) -> bool {
         self.log.members().is_sole_voter(self.config.id)
     }
 }
 
-/// How long what only wants to go on waits after the disk refused.
+/// How long optional writes wait after a failed write.
 const REFUSED_WAIT: Span = Span::from_secs(1);
 
-/// What others ask of it.
+/// Accessors.
 impl Raft {
-    /// This member.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         self.config.id
     }
 
-    /// Its term.
+    /// The current term.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.term
     }
 
-    /// Whom it takes for the leader of its term.
+    /// The known leader of the current term.
     #[must_use]
     pub const fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// Whether it leads.
     #[must_use]
     pub const fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// The term that it cannot forget. A sole voter whose disk is full may lead in a later one, of
-    /// which nobody else must know: after a crash the same number may be another leader's.
+    /// The persisted term. A sole voter with a full disk may lead in a later term, which must not
+    /// be revealed: after a crash another leader may reuse that number.
     #[must_use]
     pub const fn durable_term(&self) -> u64 {
         self.writes.hard().term
     }
 
-    /// Whether it is the only one with a vote.
     #[must_use]
     pub fn is_sole_voter(&self) -> bool {
         self.is_alone()
     }
 
-    /// Who takes part, as of the last entry.
+    /// The latest membership.
     #[must_use]
     pub fn members(&self) -> &Members {
         self.log.members()
     }
 
-    /// Whether a node is a member, or has left by an entry that is not committed yet: until then its log
-    /// and its vote may be what the others need.
+    /// Whether a node is a member, or its removal is uncommitted. Until that commits, its log and
+    /// vote may still be needed.
     #[must_use]
     pub fn takes_part(&self, id: NodeId) -> bool {
         let at = self.log.members_index();
@@ -438,26 +435,26 @@ impl Raft {
         self.log.members().contains(id) || (at > self.commit && had_part())
     }
 
-    /// Who took part as of an entry, for a snapshot at that index.
+    /// The membership as of `index`, for a snapshot.
     #[must_use]
     pub fn members_at(&self, index: u64) -> &Members {
         self.log.members_at(index)
     }
 
-    /// Term of an entry that is still there, for a snapshot at that index.
+    /// Term of a retained entry, for a snapshot.
     #[must_use]
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.log.term(index)
     }
 
-    /// What is known to be committed.
+    /// The commit index.
     #[must_use]
     pub const fn commit(&self) -> u64 {
         self.commit
     }
 
-    /// The log is durable through this index. What is committed may be ahead of it while a majority
-    /// goes on without this disk; a snapshot is saved only of what is durable.
+    /// The last durable index. The commit index may be ahead of it if a quorum outpaces this disk;
+    /// snapshots may cover only durable entries.
     #[must_use]
     pub const fn durable_index(&self) -> u64 {
         self.writes.durable()
@@ -469,13 +466,14 @@ impl Raft {
         self.log.last()
     }
 
-    /// Index of the first entry that is still there.
+    /// Index of the first retained entry.
     #[must_use]
     pub const fn first_index(&self) -> u64 {
         self.log.base() + 1
     }
 
-    /// Whether a newer epoch has begun without it: it takes part in nothing any more, nor does its log.
+    /// Whether a newer epoch started without this member. It and its log then no longer
+    /// participate.
     #[must_use]
     pub const fn is_retired(&self) -> bool {
         self.retired
@@ -487,7 +485,7 @@ impl Raft {
         self.config.epoch
     }
 
-    /// The store knows of a new epoch; a lower one is not taken.
+    /// Raises the epoch to the store's. A lower one is ignored.
     pub fn set_epoch(&mut self, epoch: u64) {
         self.config.epoch = self.config.epoch.max(epoch);
     }

@@ -1,71 +1,71 @@
-//! What the leader knows of one follower, and how it sends to it.
+//! The leader's replication progress and flow control for one follower.
 //!
-//! Three ways: *probe* (it is not known where the logs agree: one message, then wait), *replicate*
-//! (entries are sent ahead of the answers, up to a limit), *snapshot* (what it needs is gone).
+//! There are three modes: *probe* (the match point is unknown: one message at a time), *replicate*
+//! (pipelined appends, up to a limit) and *snapshot* (the needed entries are compacted).
 
 use std::collections::VecDeque;
 
 use crate::base::time::{Span, Time};
 
-/// Most appends under way to one follower, besides the limit of bytes.
+/// Limit on in-flight appends per follower, in addition to the byte limit.
 pub(super) const IN_FLIGHT_MAX: usize = 256;
 
-/// How the leader sends.
+/// The replication mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
     /// One message at a time.
     Probe {
-        /// It is under way.
+        /// A probe is in flight.
         waits: bool,
-        /// Without entries: an earlier one with them may still be in the follower's hands.
+        /// Send no entries: the follower may still be processing an earlier probe's.
         bare: bool,
     },
-    /// Ahead of the answers.
+    /// Pipelined appends.
     Replicate,
-    /// In pieces of a snapshot.
+    /// Sending snapshot chunks.
     Snapshot {
-        /// Last index of the snapshot; 0: the layer above was not asked for one yet.
+        /// Last index of the snapshot; 0 if none was requested from the caller yet.
         index: u64,
-        /// The next byte that the follower wants.
+        /// The next byte that the follower expects.
         offset: u64,
-        /// When the last piece left; `None`: nothing is under way.
+        /// When the last chunk was sent; `None` if nothing is in flight.
         sent: Option<Time>,
-        /// Only ask what the follower has: the last piece may still be in its hands.
+        /// Only query progress: the follower may still be processing the last chunk.
         bare: bool,
     },
 }
 
-/// What the leader knows of one follower.
+/// The leader's state for one follower.
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// The follower's log is durable and the leader's through this index.
+    /// The follower's log is durable and matches the leader's through this index.
     pub(super) matched: u64,
     /// The next entry to send.
     pub(super) next: u64,
     pub(super) flow: Flow,
-    /// When it was last heard of; at first when it was begun to send to it.
+    /// Time of its last response; initially, when tracking started.
     heard: Time,
-    /// It has answered since then.
+    /// It has responded since tracking started.
     answered: bool,
-    /// Who was added holds the entry that says so before anything that it says counts for a vote.
+    /// A new member must hold the entry that added it, at this index, before it can be promoted.
     since: u64,
-    /// The leader's last entry when it first answered a heartbeat since it was reached (again): no less
-    /// than what one in doubt must hold before it votes.
+    /// The leader's last index at the follower's first heartbeat response since it connected. An
+    /// upper bound on what a follower with a truncated log must hold before it votes.
     owes: Option<u64>,
-    /// It has acknowledged that much since.
+    /// It has since acknowledged `owes`.
     sure: bool,
     /// Newest read that it has confirmed.
     pub(super) read: u64,
-    /// Caught up once; told to the layer above.
+    /// `CaughtUp` was already emitted.
     pub(super) caught_up: bool,
-    /// It is no member any more, but is still told so.
+    /// It was removed and is still being notified.
     pub(super) leaving: bool,
     under_way: VecDeque<(u64, u64, Time)>,
     under_way_bytes: u64,
 }
 
 impl Progress {
-    /// Of a follower whose log is taken to agree before `next`.
+    /// Assumes that the follower's log matches before `next`.
     pub(super) const fn new(now: Time, next: u64) -> Self {
         Self {
             matched: 0,
@@ -84,37 +84,38 @@ impl Progress {
         }
     }
 
-    /// It was heard of.
+    /// Records a response.
     pub(super) const fn hear(&mut self, now: Time) {
         (self.heard, self.answered) = (now, true);
     }
 
-    /// For how long it is silent.
+    /// Time since its last response.
     pub(super) const fn silent_for(&self, now: Time) -> Span {
         now.since(self.heard)
     }
 
-    /// It has answered all that it was sent until the last heartbeat, and that one.
+    /// Whether it has responded to the last heartbeat and everything before it.
     pub(super) fn has_settled(&self, beaten: Time) -> bool {
         self.heard > beaten && self.flow == Flow::Replicate && self.under_way.is_empty()
     }
 
-    /// It has answered this leader, in this membership.
+    /// Whether it has responded to this leader since it became a member.
     pub(super) const fn has_answered(&self) -> bool {
         self.answered
     }
 
-    /// Its log holds the entry that made it a member.
+    /// Whether its log holds the entry that added it.
     pub(super) const fn holds_its_beginning(&self) -> bool {
         self.matched >= self.since
     }
 
-    /// It answers a heartbeat of a leader whose log ends with this entry.
+    /// Records a heartbeat response while the leader's log ends at `last`.
     pub(super) fn beat(&mut self, last: u64) {
         self.owes.get_or_insert(last);
     }
 
-    /// If it was in doubt, it is none any more: it would not have acknowledged this ([`Raft::settle_acks`]).
+    /// Records an acknowledgement. One that reaches `owes` proves that the follower has recovered
+    /// from any truncation ([`Raft::settle_acks`]).
     ///
     /// [`Raft::settle_acks`]: super::Raft::settle_acks
     pub(super) fn assure(&mut self, acked: u64) {
@@ -125,41 +126,41 @@ impl Progress {
         self.sure
     }
 
-    /// What was sent is lost, or is taken to be.
+    /// Treats all in-flight appends as lost.
     pub(super) fn forget_sent(&mut self) {
         self.under_way.clear();
         self.under_way_bytes = 0;
     }
 
-    /// Begins to probe before `next`; with entries unless `bare`.
+    /// Starts probing before `next`, with entries unless `bare`.
     pub(super) fn probe(&mut self, next: u64, bare: bool) {
         self.forget_sent();
         self.next = next.max(self.matched + 1);
         self.flow = Flow::Probe { waits: false, bare };
     }
 
-    /// Begins to send ahead, behind what the last probe brought.
+    /// Starts pipelining after the entries of the last probe.
     pub(super) fn replicate(&mut self) {
         let sent = self.under_way.back().map_or(0, |(last, ..)| *last);
         self.next = self.matched.max(sent) + 1;
         self.flow = Flow::Replicate;
     }
 
-    /// Begins to wait for a snapshot.
+    /// Starts waiting for a snapshot.
     pub(super) fn want_snapshot(&mut self) {
         self.forget_sent();
         self.flow = Flow::Snapshot { index: 0, offset: 0, sent: None, bare: false };
     }
 
-    /// It can be reached (again): what is under way may be lost.
+    /// Handles a reconnect: in-flight messages may be lost.
     pub(super) fn resume(&mut self) {
-        // It may have been started again, and measure anew what it must hold.
+        // It may have restarted, and then determines again what it must hold.
         (self.owes, self.sure) = (None, false);
         match &mut self.flow {
             Flow::Probe { waits, bare } => (*waits, *bare) = (false, *bare || *waits),
             Flow::Snapshot { sent, bare, .. } => (*sent, *bare) = (None, *bare || sent.is_some()),
-            // One that was started again agrees with nothing before it is told where the logs agree; it
-            // would apply nothing, and answer no read, as long as there is nothing new to send.
+            // A restarted follower does not know its match point. Without a probe it would apply
+            // nothing and serve no reads until there is a new entry.
             Flow::Replicate if self.under_way.is_empty() => self.probe(self.matched + 1, false),
             Flow::Replicate => {
                 for (.., at) in &mut self.under_way {
@@ -169,12 +170,12 @@ impl Progress {
         }
     }
 
-    /// Whether more may be sent ahead.
+    /// Whether the in-flight window has capacity.
     pub(super) fn has_room(&self, bytes_max: u64) -> bool {
         self.under_way.len() < IN_FLIGHT_MAX && self.under_way_bytes < bytes_max
     }
 
-    /// Entries through `last` left; a probe goes on from where it is.
+    /// Records that entries through `last` were sent. A probe does not advance `next`.
     pub(super) fn sent(&mut self, now: Time, last: u64, bytes: u64) {
         match &mut self.flow {
             Flow::Probe { waits, .. } => *waits = true,
@@ -184,7 +185,7 @@ impl Progress {
         self.under_way.push_back((last, bytes, now));
     }
 
-    /// Entries through `index` are durable there; true if that is news.
+    /// Records an acknowledgement through `index`. Returns whether `matched` advanced.
     pub(super) fn acked(&mut self, index: u64) -> bool {
         while let Some((_, bytes, _)) = self.under_way.pop_front_if(|(last, ..)| *last <= index) {
             self.under_way_bytes -= bytes;
@@ -195,8 +196,8 @@ impl Progress {
         news
     }
 
-    /// Whether the answer to what left before `limit` is still missing; asked once for each, since
-    /// the rest is taken to have left now.
+    /// Whether an append sent before `limit` is still unacknowledged. If so, resets all send times
+    /// to `now`, so each timeout is reported once.
     pub(super) fn take_overdue(&mut self, now: Time, limit: Time) -> bool {
         let overdue = self.under_way.front().is_some_and(|(.., at)| *at <= limit);
         if overdue {

@@ -1,22 +1,22 @@
-//! Arithmetic of majorities. Nothing else.
+//! Quorum arithmetic.
 
 use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
 
-/// How many of `voters` are a majority. One of nobody: nobody can decide nothing.
+/// The quorum size. It is 1 for zero voters, so an empty set never has a quorum.
 #[must_use]
 pub(super) const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Whether a majority of the voters is as asked.
+/// Whether a quorum of the voters satisfies `is`.
 #[must_use]
 pub(super) fn reached(voters: &BTreeSet<NodeId>, is: impl Fn(NodeId) -> bool) -> bool {
     voters.iter().filter(|voter| is(**voter)).count() >= majority(voters.len())
 }
 
-/// The highest number that a majority of the voters has reached; 0 without voters.
+/// The highest value that a quorum of the voters has reached; 0 without voters.
 #[must_use]
 pub(super) fn median(voters: &BTreeSet<NodeId>, of: impl Fn(NodeId) -> u64) -> u64 {
     let mut numbers: Vec<u64> = voters.iter().map(|voter| of(*voter)).collect();
@@ -35,7 +35,7 @@ mod tests {
     }
 
     #[test]
-    fn majorities() {
+    fn quorum_sizes() {
         let table: Vec<usize> = (0..8).map(majority).collect();
         assert_eq!(table, [1, 1, 2, 2, 3, 3, 4, 4]);
         assert!(!reached(&voters(0), |_| true), "nobody decides nothing");
@@ -43,7 +43,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against trying every number: the highest that more than half have reached.
+        /// Compares against a brute-force search.
         #[test]
         fn the_median_is_the_highest_number_of_a_majority(
             numbers in proptest::collection::vec(0u64..12, 1..8)
@@ -60,9 +60,9 @@ mod tests {
             }
         }
 
-        /// Two majorities have a member in common, also across one change of the members.
+        /// Any two quorums share a member, even across a single membership change.
         #[test]
-        fn majorities_meet(mask in any::<u8>(), other in any::<u8>(), count in 1usize..8) {
+        fn quorums_intersect(mask in any::<u8>(), other in any::<u8>(), count in 1usize..8) {
             let is = |mask: u8| move |voter: NodeId| mask >> voter.0.0 & 1 == 1;
             for now in [count, (count + 1).min(8)] {
                 if reached(&voters(count), is(mask)) && reached(&voters(now), is(other)) {

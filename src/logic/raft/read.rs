@@ -1,6 +1,6 @@
-//! Reads without a lease (ReadIndex, thesis 6.4): the leader's commit index is good for a read once a
-//! majority has answered a heartbeat that left after the read came, and an entry of the leader's term
-//! is committed. No clock is trusted.
+//! Linearizable reads (ReadIndex, thesis 6.4). The leader's commit index is valid for a read once a
+//! quorum has responded to a heartbeat sent after the read arrived, and an entry of the leader's
+//! term is committed. This does not depend on clocks.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,35 +9,35 @@ use super::{Raft, Role, quorum};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Time;
 
-/// Most reads that wait, of a leader and of a follower each; more fail at once.
+/// Limit on pending reads, on a leader and on a follower each. Further reads fail immediately.
 pub const READS_MAX: usize = 1_024;
 
-/// Who reads.
+/// The origin of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reader {
     /// This member.
     Own(RequestId),
-    /// A follower, with its number.
+    /// A follower and its request id.
     Peer(NodeId, u64),
 }
 
-/// The leader's.
+/// The leader's pending reads.
 #[derive(Debug, Default)]
 pub(super) struct LeaderReads {
     /// The newest round of heartbeats that confirms reads.
     round: u64,
-    /// That round has not left yet: what comes now belongs to it.
+    /// That round has not been sent yet, so new reads join it.
     is_due: bool,
     waiting: VecDeque<(Reader, u64)>,
 }
 
 impl LeaderReads {
-    /// The round that heartbeats name; 0 when no read waits.
+    /// The round to put in heartbeats; 0 if no read is pending.
     pub(super) fn newest(&self) -> u64 {
         if self.waiting.is_empty() { 0 } else { self.round }
     }
 
-    /// False at the limit.
+    /// Queues a read. Returns false at the limit.
     fn add(&mut self, reader: Reader) -> bool {
         if self.waiting.len() >= READS_MAX {
             return false;
@@ -51,7 +51,7 @@ impl LeaderReads {
     }
 }
 
-/// The follower's: asked of the leader under a number.
+/// A follower's reads that were forwarded to the leader, by request id.
 #[derive(Debug, Default)]
 pub(super) struct FollowerReads {
     next: u64,
@@ -59,15 +59,15 @@ pub(super) struct FollowerReads {
 }
 
 impl FollowerReads {
-    /// Numbers from `first` on: by chance, so that no answer to an earlier life of this member is
-    /// taken for one of now.
+    /// Ids start at `first`, which is random, so that a response from before a restart cannot match
+    /// a new request.
     pub(super) const fn new(first: u64) -> Self {
         Self { next: first, waiting: BTreeMap::new() }
     }
 
-    /// When the first one fails.
+    /// When the oldest read times out.
     pub(super) fn due(&self) -> Option<Time> {
-        // All wait for the same time, so the first one is the oldest.
+        // All reads have the same timeout, so the first expires first.
         self.waiting.first_key_value().map(|(_, (_, until))| *until)
     }
 
@@ -83,9 +83,8 @@ impl FollowerReads {
 }
 
 impl Raft {
-    /// Somebody wants to read: answered by exactly one [`Output::ReadReady`] or
-    /// [`Output::ReadFailed`], now or later. [`Raft::flush`] sends what it takes, for all reads
-    /// since the last one together.
+    /// Starts a read, which yields exactly one [`Output::ReadReady`] or [`Output::ReadFailed`], now
+    /// or later. [`Raft::flush`] sends one heartbeat round for all reads since the last flush.
     pub fn read(&mut self, now: Time, request: RequestId, out: &mut Vec<Output>) {
         let id = self.config.id;
         let is_taken = match (&mut self.role, self.leader) {
@@ -110,18 +109,18 @@ impl Raft {
         }
     }
 
-    /// A follower wants to read. That is no sign of life: who asks whether this one still leads must
-    /// not be what it leads by.
+    /// Handles a follower's read request. It must not count as liveness: a member that is verifying
+    /// the leader cannot also be part of its quorum.
     pub(super) fn read_asked(&mut self, from: NodeId, number: u64) {
         let Role::Leader(leader) = &mut self.role else { return };
         let asked = |(reader, _): &(Reader, u64)| *reader == Reader::Peer(from, number);
-        // At the limit it is told nothing, and its read fails when its time is over.
+        // At the limit the request is dropped and times out on the follower.
         if leader.peers.contains_key(&from) && !leader.reads.waiting.iter().any(asked) {
             leader.reads.add(Reader::Peer(from, number));
         }
     }
 
-    /// The leader answered.
+    /// Handles the leader's read response.
     pub(super) fn read_answered(
         &mut self,
         from: NodeId,
@@ -149,7 +148,7 @@ impl Raft {
         }
     }
 
-    /// Answers what is confirmed.
+    /// Completes the confirmed reads.
     pub(super) fn answer_reads(&mut self, out: &mut Vec<Output>) {
         let (commit, id) = (self.commit, self.config.id);
         let voters = &self.log.members().voters;
@@ -171,7 +170,7 @@ impl Raft {
         }
     }
 
-    /// No read that waits can be answered any more.
+    /// Fails all pending reads.
     pub(super) fn fail_reads(&mut self, out: &mut Vec<Output>) {
         let mine = std::mem::take(&mut self.follow.reads.waiting);
         let mut failed: Vec<RequestId> = mine.into_values().map(|(request, _)| request).collect();

@@ -1,4 +1,5 @@
-//! The leader's side of replication (paper 5.3, 5.4.2): what is sent to whom, and what is committed.
+//! The leader's side of replication (paper 5.3, 5.4.2): sends entries and advances the commit
+//! index.
 
 use super::io::{Body, MESSAGE_BYTES_MAX, Output};
 use super::progress::{Flow, Progress};
@@ -9,11 +10,12 @@ use crate::base::time::{Span, Time};
 /// Bytes of a message that are not entries.
 const HEAD_BYTES: u64 = 1 << 10;
 
-/// Bytes of entries in one append, if they are more than one.
+/// Size limit of the entries in one append. A single entry may exceed it.
 const BATCH_BYTES_MAX: u64 = MESSAGE_BYTES_MAX as u64 - HEAD_BYTES;
 
 impl Raft {
-    /// Sends each follower what it may have; it needs this leader's term to be durable.
+    /// Sends to each follower as far as flow control allows. The leader's term must be durable
+    /// first.
     pub(super) fn replicate(&mut self, now: Time, out: &mut Vec<Output>) {
         if !self.is_leader() {
             return;
@@ -31,7 +33,7 @@ impl Raft {
                 is_wanted = true;
             }
         }
-        // A sole voter's term is durable with its first entry, or when somebody wants to follow.
+        // A sole voter persists its term only with its first entry, or when it gains a follower.
         if is_wanted && now >= self.retry_at {
             self.need_hard_state();
         }
@@ -69,12 +71,12 @@ impl Raft {
         true
     }
 
-    /// What left before this should have been answered.
+    /// Messages sent before this time should have been acknowledged.
     fn overdue(&self, now: Time) -> Time {
         now - Span(self.config.timing.heartbeat.0.saturating_mul(2))
     }
 
-    /// The follower, if it is one.
+    /// The peer's progress, if this member is its leader.
     fn progress(&mut self, peer: NodeId) -> Option<&mut Progress> {
         match &mut self.role {
             Role::Leader(leader) => leader.peers.get_mut(&peer),
@@ -82,7 +84,7 @@ impl Raft {
         }
     }
 
-    /// A follower has entries durable.
+    /// Handles an append acknowledgement.
     pub(super) fn append_ok(&mut self, now: Time, peer: NodeId, index: u64, out: &mut Vec<Output>) {
         let (base, last) = (self.log.base(), self.log.last());
         let overdue = self.overdue(now);
@@ -93,7 +95,7 @@ impl Raft {
         let news = progress.acked(index) || !was_sure && progress.is_sure();
         match progress.flow {
             Flow::Probe { bare, .. } => {
-                // What was sent with entries long ago is not on its way any more.
+                // Assume that entries sent long ago are lost.
                 if bare && progress.take_overdue(now, overdue) {
                     progress.forget_sent();
                 }
@@ -110,8 +112,8 @@ impl Raft {
         }
     }
 
-    /// A follower's log is another one before what it was sent. It may also have lost what it had: a
-    /// cut log, or a disk that refused.
+    /// Handles a rejected append. The follower's log diverges, or it lost entries to a truncation
+    /// or a failed write.
     pub(super) fn append_rejected(
         &mut self,
         now: Time,
@@ -141,7 +143,7 @@ impl Raft {
         progress.probe(next, lost);
     }
 
-    /// A follower lives.
+    /// Handles a heartbeat response.
     pub(super) fn heartbeat_reply(
         &mut self,
         now: Time,
@@ -166,14 +168,15 @@ impl Raft {
                 progress.flow = Flow::Snapshot { index, offset, sent: None, bare: true };
             }
             Flow::Probe { waits: false, .. } | Flow::Snapshot { .. } => {}
-            // The answer may be lost, or the append, or the disk is slow: to find out which, ask
-            // without entries behind the last one sent. Only who has it all stays silent.
+            // The append or its response may be lost, or the disk may be slow. To find out, send an
+            // empty append after the last entry sent. Only a follower that has all the entries
+            // stays silent.
             Flow::Replicate => {
                 let previous_index = progress.next - 1;
                 let previous_term = self.log.term(previous_index);
                 let learns = self.log.members().learners.contains(&peer);
                 let Some(progress) = self.progress(peer) else { return };
-                // A learner's word for all that it has is also one for its vote.
+                // A learner's full acknowledgement also shows that it can vote.
                 let asks = learns && !progress.is_sure();
                 if previous_index < base {
                     if progress.take_overdue(now, overdue) {
@@ -189,8 +192,8 @@ impl Raft {
         }
     }
 
-    /// Commits what a majority has durable: only an entry of the own term counts, what is before it
-    /// comes with it (paper 5.4.2). A sole voter commits all that is durable.
+    /// Commits what is durable on a quorum. Only entries of the current term are counted; earlier
+    /// ones commit with them (paper 5.4.2). A sole voter commits everything durable.
     pub(super) fn commit_by_count(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         let durable = self.writes.durable();

@@ -1,5 +1,4 @@
-//! Snapshots: what is dropped of the log, and how a follower that needs it gets the leader's store,
-//! piece by piece, each asked for by offset.
+//! Log compaction and snapshot transfer. The follower requests each chunk by offset.
 
 use super::follow::Follow;
 use super::io::{Body, Members, Output, Snapshot, Ticket, Write};
@@ -10,20 +9,20 @@ use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::model::wire::{self, HardState};
 
-/// Largest piece.
+/// Maximum chunk size.
 pub const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// Largest snapshot; what says that it is larger is not taken, since no disk would.
+/// Larger snapshots are ignored, since they could not be stored.
 pub const SNAPSHOT_BYTES_MAX: u64 = wire::SNAPSHOT_BYTES_MAX as u64;
 
-/// Bytes of entries that stay behind a snapshot, for followers that are a little behind.
+/// Bytes of entries retained after compaction, for slightly lagging followers.
 pub const TAIL_BYTES: u64 = 256 << 10;
 
-/// Bytes of entries that are kept while a follower gets an older snapshot, so that it can go on from
-/// there. Above it they go, and it needs another one.
+/// Bytes of entries retained while a follower receives an older snapshot, so that it can continue
+/// from there. Beyond this they are compacted, and it needs a new snapshot.
 pub const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// What names a snapshot: pieces of two that differ are never put together.
+/// A snapshot's identity. Chunks of different snapshots are never combined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) index: u64,
@@ -33,16 +32,16 @@ pub(super) struct Head {
     pub(super) checksum: u32,
 }
 
-/// What a follower has of one.
+/// A snapshot being received.
 #[derive(Debug)]
 pub(super) struct Restoring {
     head: Head,
     data: Vec<u8>,
-    /// It is whole, and on its way to the disk.
+    /// Set once it is complete and being written.
     ticket: Option<Ticket>,
 }
 
-/// What the leader sends.
+/// A snapshot being sent.
 #[derive(Debug)]
 pub(super) struct Sending {
     snapshot: Snapshot,
@@ -54,17 +53,17 @@ fn length(bytes: &[u8]) -> u64 {
 }
 
 impl Follow {
-    /// A snapshot is on its way to the disk: until then nothing is appended and nobody campaigns.
+    /// Whether a snapshot is being written. Meanwhile the member neither appends nor campaigns.
     pub(super) fn is_restoring(&self) -> bool {
         self.restoring.as_ref().is_some_and(|it| it.ticket.is_some())
     }
 
-    /// What came of a snapshot is not needed any more: the log got as far without it.
+    /// Drops a partial snapshot that the log has overtaken.
     pub(super) fn forget_restoring(&mut self, commit: u64) {
         self.restoring.take_if(|it| it.ticket.is_none() && it.head.index <= commit);
     }
 
-    /// The disk refused; what came stays, and is written when the leader asks again.
+    /// Handles a failed write. The received data is kept and written when the leader retries.
     pub(super) fn refused(&mut self, ticket: Ticket) {
         (self.vote_due, self.ack_due) = (false, false);
         if let Some(restoring) = &mut self.restoring {
@@ -74,7 +73,7 @@ impl Follow {
 }
 
 impl Leader {
-    /// Keeps the snapshot only while somebody gets it.
+    /// Drops the snapshot unless a live follower is receiving it.
     pub(super) fn forget_snapshot(&mut self, now: Time, limit: Span) {
         let gets = |peer: &Progress| {
             matches!(peer.flow, Flow::Snapshot { .. }) && peer.silent_for(now) < limit
@@ -86,8 +85,9 @@ impl Leader {
 }
 
 impl Raft {
-    /// A snapshot through this index is durable: what is below it goes, but for a tail. The snapshot
-    /// must not be ahead of [`Raft::durable_index`] when it is saved: the entries would come after it.
+    /// Compacts the log after a snapshot through this index became durable, retaining a short tail.
+    /// The snapshot must not be ahead of [`Raft::durable_index`] when saved, or its entries would
+    /// be written after it.
     pub fn compact(&mut self, through: u64) {
         let through = through.min(self.writes.durable()).min(self.delivered);
         let mut cut = self.log.tail(through, TAIL_BYTES);
@@ -100,7 +100,7 @@ impl Raft {
         self.log.compact(cut);
     }
 
-    /// The answer to [`Output::WantSnapshot`]: a snapshot at the applied index.
+    /// Supplies the snapshot, at the applied index, that [`Output::WantSnapshot`] requested.
     pub fn send_snapshot(
         &mut self,
         now: Time,
@@ -121,7 +121,8 @@ impl Raft {
         self.flush(now, out);
     }
 
-    /// Sends a follower its next piece, or asks for a snapshot; true when there may be more to send.
+    /// Sends a follower its next chunk, or requests a snapshot. Returns whether there may be more
+    /// to send.
     pub(super) fn send_piece(&mut self, now: Time, peer: NodeId, out: &mut Vec<Output>) -> bool {
         let base = self.log.base();
         let Role::Leader(leader) = &mut self.role else { return false };
@@ -135,7 +136,7 @@ impl Raft {
             out.push(Output::WantSnapshot { peer });
             return false;
         };
-        // Another one than before: from its beginning.
+        // The snapshot changed: restart at offset 0.
         let (offset, bare) = if index == snapshot.index { (offset, bare) } else { (0, false) };
         let from = usize::try_from(offset).unwrap_or(usize::MAX).min(snapshot.data.len());
         let to = if bare { from } else { snapshot.data.len().min(from + PIECE_BYTES_MAX) };
@@ -154,7 +155,7 @@ impl Raft {
         false
     }
 
-    /// A follower tells what it has.
+    /// Handles a follower's snapshot progress.
     pub(super) fn snapshot_reply(
         &mut self,
         now: Time,
@@ -183,7 +184,7 @@ impl Raft {
         self.tell_caught_up(peer, out);
     }
 
-    /// A piece from the leader.
+    /// Handles a snapshot chunk from the leader.
     pub(super) fn snapshot_piece(
         &mut self,
         now: Time,
@@ -218,10 +219,10 @@ impl Raft {
         self.write_snapshot(now, it, out);
     }
 
-    /// A whole snapshot goes to the disk.
+    /// Writes a complete snapshot to disk.
     fn write_snapshot(&mut self, now: Time, mut it: Restoring, out: &mut Vec<Output>) {
-        // The power may go between the two parts of this write: a commit index is never ahead of what
-        // is there. The snapshot's own index counts as soon as it is.
+        // Power may fail between the two parts of this write, so the commit index must not exceed
+        // the existing log. The snapshot's own index counts once it is on disk.
         let commit = self.commit.min(self.writes.queued());
         let hard_state = HardState { term: self.term, vote: self.vote, commit };
         let ticket = self.writes.put(now, self.writes.queued(), hard_state, false);
@@ -231,7 +232,7 @@ impl Raft {
         out.push(Output::Persist { ticket, write: Write::Snapshot { snapshot, hard_state } });
     }
 
-    /// All through `ticket` is durable; a snapshot may be among it: the log begins behind it.
+    /// Installs the received snapshot if the writes through `ticket` include it.
     pub(super) fn restored(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
         let is_durable = |it: &mut Restoring| it.ticket.is_some_and(|own| own <= ticket);
         let Some(it) = self.follow.restoring.take_if(is_durable) else { return };
@@ -249,7 +250,7 @@ impl Raft {
             self.follow.restored(index);
             let is_member = it.head.members.contains(self.config.id);
             out.push(Output::Restored { snapshot: it.snapshot() });
-            // The entry that says so is not in what is left of the log.
+            // The removal entry was compacted into the snapshot.
             if was_member && !is_member && !self.log.members().contains(self.config.id) {
                 out.push(Output::Removed);
             }

@@ -1,4 +1,4 @@
-//! What comes from other members: epochs and terms first, then who handles it.
+//! Checks the epoch and term of incoming messages, and dispatches them.
 
 use super::io::{Body, Message, Output};
 use super::{Raft, Role, TERM_MAX};
@@ -6,7 +6,7 @@ use crate::base::id::NodeId;
 use crate::base::time::Time;
 
 impl Raft {
-    /// A member tells something.
+    /// Handles a message from a member.
     pub(super) fn receive(
         &mut self,
         now: Time,
@@ -63,7 +63,8 @@ impl Raft {
         }
     }
 
-    /// Whether the message is of this cluster's epoch. Who has no members yet takes the leader's.
+    /// Whether the message is from the current epoch. A node without a membership adopts the
+    /// sender's.
     fn meet_epoch(&mut self, from: NodeId, message: &Message, out: &mut Vec<Output>) -> bool {
         if message.epoch > self.config.epoch {
             if self.log.members().is_empty() {
@@ -83,7 +84,7 @@ impl Raft {
         message.epoch == self.config.epoch
     }
 
-    /// Whether the message is of this term once that was brought up to date (paper 5.1).
+    /// Advances the term if necessary, and returns whether to process the message (paper 5.1).
     fn meet_term(
         &mut self,
         now: Time,
@@ -98,7 +99,7 @@ impl Raft {
             return true;
         }
         if message.term > self.term {
-            // Of a pre-vote the term is the one that would be campaigned in.
+            // A pre-vote carries the prospective term.
             let asks_before = matches!(
                 body,
                 Body::Vote { pre: true, .. } | Body::VoteReply { pre: true, granted: true, .. }
@@ -112,7 +113,7 @@ impl Raft {
             }
             return true;
         }
-        // Who is behind learns the term from the answer.
+        // The response tells the stale sender the current term.
         if leads {
             self.send(from, Body::HeartbeatReply { read: 0 }, out);
         } else if let Body::Vote { pre, .. } = body {
@@ -121,7 +122,8 @@ impl Raft {
         false
     }
 
-    /// A leader of this term speaks; false if it cannot be one, or is not to be believed yet.
+    /// Records contact with this term's leader. Returns false if the sender cannot be the leader or
+    /// is not confirmed yet.
     fn hears_leader(&mut self, now: Time, from: NodeId, out: &mut Vec<Output>) -> bool {
         match self.role {
             Role::Leader(_) => return false,
@@ -142,7 +144,7 @@ impl Raft {
         !is_misled
     }
 
-    /// Follows in `term`; what was promised in an earlier one is over.
+    /// Becomes a follower in `term`. A higher term resets the vote and pending acknowledgements.
     pub(super) fn become_follower(
         &mut self,
         now: Time,
@@ -168,7 +170,7 @@ impl Raft {
         }
     }
 
-    /// Says who leads.
+    /// Emits the current role and leader.
     pub(super) fn announce(&self, out: &mut Vec<Output>) {
         out.push(match &self.role {
             Role::Leader(leader) => Output::Leads { term: self.term, index: leader.first },

@@ -1,9 +1,9 @@
-//! What is durable, and what is on its way to the disk.
+//! Tracks which parts of the Raft log and hard state are durable, and which writes are in flight.
 //!
-//! Not the log itself: only how far the disk has got with what is in it now.
+//! It holds only indexes, not the entries.
 //!
-//! **Invariant:** `durable` <= `queued` <= the log's last index; what a write on its way counts for
-//! is cut when the log is.
+//! **Invariant:** `durable` <= `queued` <= the last log index. Truncating the log also lowers the
+//! index that each in-flight write covers.
 
 use std::collections::VecDeque;
 
@@ -11,18 +11,18 @@ use super::io::Ticket;
 use crate::base::time::{Span, Time};
 use crate::model::wire::HardState;
 
-/// A write on its way.
+/// An in-flight write.
 #[derive(Debug)]
 struct UnderWay {
     ticket: Ticket,
-    /// When it is durable, the log is through this index.
+    /// The last log index that this write makes durable.
     through: u64,
     hard: HardState,
     heals: bool,
     since: Time,
 }
 
-/// What is durable, and what is on its way.
+/// Durable state and in-flight writes.
 #[derive(Debug)]
 pub(super) struct Writes {
     next: Ticket,
@@ -32,10 +32,10 @@ pub(super) struct Writes {
     under_way: VecDeque<UnderWay>,
 }
 
-/// What has become durable.
+/// The result of completed writes.
 #[derive(Debug, Default)]
 pub(super) struct Done {
-    /// A write with `heals` was among it.
+    /// One of them had `heals` set.
     pub(super) healed: bool,
     /// The newest ticket.
     pub(super) ticket: Ticket,
@@ -51,7 +51,7 @@ impl Writes {
         self.durable
     }
 
-    /// The log was handed to the disk through this index.
+    /// The last index submitted to the disk.
     pub(super) const fn queued(&self) -> u64 {
         self.queued
     }
@@ -61,22 +61,22 @@ impl Writes {
         self.hard
     }
 
-    /// The hard state that was handed to the disk last.
+    /// The most recently submitted hard state.
     pub(super) fn queued_hard(&self) -> HardState {
         self.under_way.back().map_or(self.hard, |last| last.hard)
     }
 
-    /// Whether a write that forgets the cut is on its way.
+    /// Whether a write that clears the truncation marker is in flight.
     pub(super) fn is_healing(&self) -> bool {
         self.under_way.iter().any(|write| write.heals)
     }
 
-    /// How long the oldest write has been on its way.
+    /// Age of the oldest in-flight write.
     pub(super) fn stalled_for(&self, now: Time) -> Span {
         self.under_way.front().map_or(Span::ZERO, |oldest| now.since(oldest.since))
     }
 
-    /// Hands the log through `through` to the disk.
+    /// Records a write of the log through `through`.
     pub(super) fn put(&mut self, now: Time, through: u64, hard: HardState, heals: bool) -> Ticket {
         let ticket = self.next;
         self.next = Ticket(ticket.0 + 1);
@@ -85,7 +85,7 @@ impl Writes {
         ticket
     }
 
-    /// All through `ticket` is durable.
+    /// Marks all writes through `ticket` as durable.
     pub(super) fn persisted(&mut self, ticket: Ticket) -> Done {
         let mut done = Done::default();
         while let Some(write) = self.under_way.pop_front_if(|write| write.ticket <= ticket) {
@@ -97,7 +97,7 @@ impl Writes {
         done
     }
 
-    /// Nothing from `ticket` on was written; false: nothing was on its way.
+    /// Discards the writes from `ticket` on. Returns false if none was in flight.
     pub(super) fn refused(&mut self, ticket: Ticket) -> bool {
         let before = self.under_way.len();
         while self.under_way.pop_back_if(|write| write.ticket >= ticket).is_some() {}
@@ -105,7 +105,7 @@ impl Writes {
         self.under_way.len() < before
     }
 
-    /// The log was cut behind `through`.
+    /// The log was truncated after `through`.
     pub(super) fn truncate(&mut self, through: u64) {
         self.durable = self.durable.min(through);
         self.queued = self.queued.min(through);
@@ -114,12 +114,12 @@ impl Writes {
         }
     }
 
-    /// A durable snapshot holds all through `index`.
+    /// A durable snapshot covers everything through `index`.
     pub(super) fn skip_to(&mut self, index: u64) {
         (self.durable, self.queued) = (self.durable.max(index), self.queued.max(index));
     }
 
-    /// The log begins anew behind a durable snapshot.
+    /// The log restarts after a durable snapshot.
     pub(super) fn reset(&mut self, index: u64) {
         self.truncate(index);
         (self.durable, self.queued) = (index, index);
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_counts_only_for_what_was_not_cut_since() {
+    fn truncation_limits_in_flight_writes() {
         let hard = HardState::default();
         let mut writes = Writes::new(4, hard);
         let old = writes.put(Time(1), 7, hard, false);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_not_on_its_way_any_more() {
+    fn refused_writes_are_no_longer_in_flight() {
         let hard = |term| HardState { term, vote: None, commit: 0 };
         let mut writes = Writes::new(0, hard(1));
         let first = writes.put(Time(1), 2, hard(2), false);

@@ -4,19 +4,19 @@ use std::net::IpAddr;
 
 use crate::model::node::{Node, Role};
 
-/// A constraint that cannot be read. `Display` is swarm's text.
+/// An invalid constraint. `Display` gives Swarm's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadConstraint {
     /// Neither `==` nor `!=`.
     #[error("constraint expected one operator from ==, !=")]
     Operator,
-    /// A key that is no word.
+    /// A malformed key.
     #[error("key '{0}' is invalid")]
     Key(String),
-    /// A value with characters that no label has.
+    /// A value that is empty or has illegal characters.
     #[error("value '{0}' is invalid")]
     Value(String),
-    /// A key that no node has, now or later.
+    /// A key that no node can ever have.
     #[error(
         "invalid expression: no node has '{0}'; there are node.id, node.hostname, node.ip, node.role, \
          node.platform.os, node.platform.arch, node.labels.NAME and engine.labels.NAME"
@@ -24,14 +24,14 @@ pub enum BadConstraint {
     Unknown(String),
 }
 
-/// Keys that a node fulfils by one property, in small letters.
+/// The keys of built-in node properties, in lower case.
 const PROPERTIES: [&str; 6] =
     ["node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch"];
 
-/// Before the name of a label that the user gave a node.
+/// Prefix of user-assigned node labels.
 const NODE: &str = "node.labels.";
 
-/// Before the name of a label that the node's daemon was started with.
+/// Prefix of the daemon's own labels.
 const ENGINE: &str = "engine.labels.";
 
 /// One constraint.
@@ -43,10 +43,10 @@ pub struct Constraint<'a> {
 }
 
 impl<'a> Constraint<'a> {
-    /// Reads one.
+    /// Parses a constraint.
     ///
     /// # Errors
-    /// With swarm's text when it is none.
+    /// With Swarm's text if it is malformed.
     pub fn parse(text: &'a str) -> Result<Self, BadConstraint> {
         let (key, equal, value) = match (text.split_once("=="), text.split_once("!=")) {
             (Some((key, value)), None) => (key, true, value),
@@ -70,10 +70,11 @@ impl<'a> Constraint<'a> {
         Ok(Self { key, equal, value })
     }
 
-    /// Whether a node can fulfil it: who asks for a service is told, and does not wait for ever.
+    /// Checks that the key is known, so that the user gets an error instead of a task that stays
+    /// pending forever.
     ///
     /// # Errors
-    /// With the keys that there are.
+    /// Lists the valid keys.
     pub fn check(&self) -> Result<(), BadConstraint> {
         let key = self.key.to_ascii_lowercase();
         let label = [NODE, ENGINE].iter().any(|it| key.len() > it.len() && key.starts_with(it));
@@ -84,8 +85,8 @@ impl<'a> Constraint<'a> {
         }
     }
 
-    /// Whether the node fulfils it. A label that is not there compares as empty; a key that is not
-    /// known is fulfilled nowhere.
+    /// Whether the node satisfies the constraint. A missing label compares as empty; an unknown key
+    /// matches no node.
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
         let is = |found: &str| found.eq_ignore_ascii_case(self.value) == self.equal;
@@ -116,8 +117,7 @@ impl<'a> Constraint<'a> {
     }
 }
 
-/// Whether an address is the one that is wanted, or in the block that is; `None` where neither is
-/// written.
+/// Whether `found` matches the address or CIDR block `wanted`; `None` if `wanted` is neither.
 fn address_fits(wanted: &str, found: &str) -> Option<bool> {
     let found: Option<IpAddr> = found.parse().ok();
     if let Ok(wanted) = wanted.parse::<IpAddr>() {
@@ -138,7 +138,7 @@ fn address_fits(wanted: &str, found: &str) -> Option<bool> {
     })
 }
 
-/// One word for each architecture.
+/// Normalizes architecture aliases.
 #[must_use]
 pub fn normal_arch(arch: &str) -> &str {
     match arch {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_can_fulfil_is_told() {
+    fn unknown_keys_are_rejected() {
         for good in ["node.id==x", "Node.Role==worker", "node.labels.a!=b", "ENGINE.labels.a==b"] {
             assert_eq!(Constraint::parse(good).unwrap().check(), Ok(()), "{good}");
         }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_fulfils_or_not() {
+    fn constraints_match_nodes() {
         let labels = |key: &str, value: &str| [(key.to_owned(), value.to_owned())].into();
         let mut node = fixture::node(7);
         node.spec.labels = labels("Zone", "East");
@@ -205,7 +205,7 @@ mod tests {
             ("node.platform.arch!=x86_64", true),
             ("node.labels.Zone==east", true),
             ("node.labels.Zone!=east", false),
-            // Keys of labels are compared with case, and what is not there is empty.
+            // Label keys are case-sensitive, and a missing label is empty.
             ("node.labels.zone==east", false),
             ("node.labels.zone!=east", true),
             ("engine.labels.disk==ssd", true),
@@ -219,7 +219,7 @@ mod tests {
             ("node.ip==0.0.0.0/0", true),
             ("node.ip==10.1.2.3/32", true),
             ("node.ip==fd00::/8", false),
-            // Neither an address nor a block: fulfilled nowhere.
+            // An invalid address or block matches no node.
             ("node.ip!=10.1.0.0/33", false),
             ("node.ip!=here", false),
             ("node.unknown==x", false),

@@ -1,7 +1,7 @@
 //! The filters, in swarm's order, with swarm's explanations (swarmkit `manager/scheduler/filter.go`).
 //!
-//! Swarm's filters for plugins and for volumes of the cluster have nothing to ask here: there are
-//! neither. That of devices is ours: Docker's services have none.
+//! Swarm's plugin and cluster volume filters are omitted, since skep has neither. The device filter
+//! is specific to skep: Docker services have no devices.
 
 use super::constraint::Constraint;
 use super::{NodeInfo, TASKS_PER_NODE_MAX, platform};
@@ -40,7 +40,7 @@ impl Filter {
         Self::FeatureLevel,
     ];
 
-    /// Whether the node, with so many active tasks of the service, may have the task.
+    /// Whether the node, with `of_service` active tasks of the service, passes this filter.
     fn passes(self, info: &NodeInfo, of_service: u64, task: &Task) -> bool {
         match self {
             Self::Ready => {
@@ -87,12 +87,12 @@ impl Filter {
     }
 }
 
-/// Whether the node may have the task.
+/// Whether the node passes all filters.
 pub(super) fn passes(info: &NodeInfo, of_service: u64, task: &Task) -> bool {
     Filter::ALL.iter().all(|filter| filter.passes(info, of_service, task))
 }
 
-/// Which filter refused how many nodes.
+/// How many nodes each filter rejected.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     counts: [usize; Filter::ALL.len()],
@@ -101,7 +101,7 @@ pub(super) struct Refusals {
 }
 
 impl Refusals {
-    /// Counts the filter that refuses the node, if one does.
+    /// Counts the first filter that rejects the node, if any.
     pub(super) fn note(&mut self, info: &NodeInfo, of_service: u64, task: &Task) {
         let at = Filter::ALL.iter().position(|filter| !filter.passes(info, of_service, task));
         let Some(at) = at else { return };
@@ -111,7 +111,7 @@ impl Refusals {
         }
     }
 
-    /// `no suitable node (a; b)`, what refused most nodes first.
+    /// Formats `no suitable node (a; b)`, most common reason first.
     pub(super) fn explain(&self) -> String {
         let mut reasons: Vec<(usize, Filter)> =
             self.counts.iter().copied().zip(Filter::ALL).filter(|(count, _)| *count > 0).collect();
@@ -127,8 +127,8 @@ impl Refusals {
     }
 }
 
-/// What a global service asks of a node; `pause` keeps what is there. A service with a device runs
-/// on every node that has it.
+/// Whether a node is eligible for a global service. A paused node is, so it keeps its task. A
+/// service with a device runs on every node that has it.
 pub(super) fn eligible(info: &NodeInfo, task: &TaskSpec) -> bool {
     info.state != NodeState::Down
         && info.node.spec.availability != Availability::Drain
@@ -148,7 +148,8 @@ fn platform_fits(node: &Node, task: &TaskSpec) -> bool {
     platforms.is_empty() || platforms.iter().any(|wanted| platform::runs(has, wanted))
 }
 
-/// Every device is listed by the node, as are folders that hold some.
+/// Whether the node lists all of the task's devices. Nodes also list directories that contain
+/// devices.
 #[must_use]
 pub fn devices_there(node: &Node, task: &TaskSpec) -> bool {
     fn parts(path: &str) -> impl Iterator<Item = &str> {

@@ -1,16 +1,15 @@
-//! Generic resources: counted ones, and named ones of which a task gets certain pieces (swarmkit
-//! `api/genericresource`).
+//! Accounting of generic resources, both counted and named (swarmkit `api/genericresource`).
 
 use std::collections::BTreeMap;
 
 use crate::model::resource::Generic;
 use crate::model::task::Task;
 
-/// What tasks hold of a node's generic resources.
+/// The generic resources that tasks hold on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Held {
     counts: BTreeMap<String, u128>,
-    /// How many tasks hold a piece: more than one only by mistake of an earlier manager.
+    /// Holders of each named unit. More than one only through an earlier manager's error.
     named: BTreeMap<(String, String), u32>,
 }
 
@@ -44,8 +43,8 @@ impl Held {
         }
     }
 
-    /// What the task gets of a node that has `all`; `None` when that is not enough. A kind of which
-    /// the node has named pieces is given by the piece, lowest name first.
+    /// Picks resources for the task from the node's `all`; `None` if too few are free. Named units
+    /// are assigned in name order.
     pub(super) fn claim(&self, all: &[Generic], task: &Task) -> Option<Vec<Generic>> {
         let mut wanted: BTreeMap<&str, u64> = BTreeMap::new();
         for (kind, count) in &task.spec.resources.reserve_generic {
@@ -83,7 +82,8 @@ impl Held {
 }
 
 impl Held {
-    /// Whether a node that has `all` still has what the task was given there, besides what is held.
+    /// Whether the node's `all` still covers the task's assignment, in addition to what is already
+    /// held.
     pub(super) fn leaves(&self, all: &[Generic], task: &Task) -> bool {
         let is_there = |(kind, value)| all.iter().any(|it| piece_of(it, kind) == Some(value));
         let has = |kind: &str| {
@@ -113,8 +113,8 @@ fn count_of(generic: &Generic, wanted: &str) -> u64 {
     }
 }
 
-/// Counted resources that the task holds. One that was placed by a release that assigned none
-/// holds what it reserves.
+/// The task's counted resources. A task placed by a release that recorded no assignments holds what
+/// it reserves.
 fn counted(task: &Task) -> impl Iterator<Item = (&str, u128)> {
     let old: &[(String, u64)] =
         if task.generic.is_empty() { &task.spec.resources.reserve_generic } else { &[] };

@@ -1,4 +1,4 @@
-//! One node and what is taken of it.
+//! Per-node resource accounting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use crate::model::resource::Generic;
 use crate::model::service::{Port, PublishMode};
 use crate::model::task::Task;
 
-/// A node and what is taken of it by tasks that have not ended.
+/// A node and the resources held by its unfinished tasks.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
     pub(super) node: Arc<Node>,
     pub(super) state: NodeState,
     pub(super) tasks: u64,
-    /// Tenths in use, as the node says: a hint, never a reason to refuse it.
+    /// Reported memory use in tenths. Only a ranking hint, never a filter.
     memory: u8,
     nano_cpus: u128,
     memory_bytes: u128,
@@ -47,7 +47,7 @@ impl NodeInfo {
         self.memory
     }
 
-    /// A task that has not ended takes what it reserves.
+    /// Adds an unfinished task's reservations.
     pub(super) fn add(&mut self, task: &Task) {
         let resources = &task.spec.resources;
         self.nano_cpus += u128::from(resources.reserve_nano_cpus);
@@ -59,7 +59,7 @@ impl NodeInfo {
         self.tasks += 1;
     }
 
-    /// The task that was added takes nothing any more.
+    /// Releases the reservations of a task added before.
     pub(super) fn remove(&mut self, task: &Task) {
         let resources = &task.spec.resources;
         self.nano_cpus = self.nano_cpus.saturating_sub(resources.reserve_nano_cpus.into());
@@ -77,13 +77,13 @@ impl NodeInfo {
         self.tasks = self.tasks.saturating_sub(1);
     }
 
-    /// Whether what the task reserves is there.
+    /// Whether the task's reservations fit.
     pub(super) fn has_room(&self, task: &Task) -> bool {
         let generic = &task.spec.resources.reserve_generic;
         self.has_power(task) && (generic.is_empty() || self.claim(task).is_some())
     }
 
-    /// Whether what the task was given here is still there.
+    /// Whether the resources already assigned to the task are still available.
     pub(super) fn keeps(&self, task: &Task) -> bool {
         self.has_power(task) && self.generic.leaves(&self.node.description.generic, task)
     }
@@ -97,12 +97,12 @@ impl NodeInfo {
             && fits(wanted.reserve_memory_bytes, self.memory_bytes, has.memory_bytes)
     }
 
-    /// The generic resources that the task gets here.
+    /// The generic resources that the task would get here.
     pub(super) fn claim(&self, task: &Task) -> Option<Vec<Generic>> {
         self.generic.claim(&self.node.description.generic, task)
     }
 
-    /// Whether no task has one of the task's host-mode ports.
+    /// Whether the task's host-mode ports are free.
     pub(super) fn ports_free(&self, task: &Task) -> bool {
         host_ports(task).all(|port| {
             let held = self.host_ports.get(&port.published);
@@ -111,7 +111,7 @@ impl NodeInfo {
     }
 }
 
-/// Host-mode ports with a number; one without is the node's to pick.
+/// Host-mode ports with a fixed number. The node picks the others.
 fn host_ports(task: &Task) -> impl Iterator<Item = &Port> {
     let host = |port: &&Port| port.mode == PublishMode::Host && port.published != 0;
     task.ports.iter().filter(host)

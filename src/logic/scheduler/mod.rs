@@ -1,11 +1,12 @@
-//! Where a task runs: filters in swarm's order, each with its explanation, then an order of nodes.
+//! The scheduler: filters nodes in Swarm's order, explains rejections, and ranks the remaining
+//! nodes.
 //!
-//! [`Nodes`] is the table of what is taken of each node; it follows the store's effects and is
-//! never rebuilt while the manager runs. [`Overlay`] is what a decision works on: the table with
-//! its own placements on top. [`rebalance()`] names a task that would be better off elsewhere.
+//! [`Nodes`] tracks each node's reserved resources and is updated incrementally from the store's
+//! effects. [`Overlay`] adds one scheduling pass's own placements on top. [`rebalance()`] picks a
+//! task to move.
 //!
-//! Not here: when to schedule, and where volumes are. Invariants: the same nodes and task give the
-//! same answer; the table is what a walk over the store's tasks would make of it.
+//! When to schedule, and volume locations, are decided elsewhere. Invariants: the same nodes and
+//! task give the same result, and the table equals one rebuilt from the store's tasks.
 
 pub mod constraint;
 mod filter;
@@ -34,10 +35,10 @@ pub use self::rebalance::rebalance;
 
 use crate::base::time::Span;
 
-/// Most tasks that one node is given, finished ones not counted.
+/// Maximum number of unfinished tasks per node.
 pub const TASKS_PER_NODE_MAX: u64 = 1_000;
 
-/// A node where a service's version failed this often within [`FAILURES_WINDOW`] goes last
+/// A node ranks last if a service's version failed this often on it within [`FAILURES_WINDOW`]
 /// (swarmkit `scheduler.maxFailures`).
 pub const FAILURES_MAX: usize = 5;
 

@@ -1,8 +1,8 @@
-//! The table of nodes: it follows the store's effects, one by one.
+//! The scheduler's node table, updated incrementally from the store's effects.
 //!
-//! **Invariants:** [`Nodes::note`] of each effect in order gives the table that [`Nodes::new`]
-//! makes of the store, but for failures, which a new leader knows only as far as the store still
-//! holds their tasks. An effect that is noted twice changes nothing.
+//! **Invariants:** applying [`Nodes::note`] to each effect in order gives the same table as
+//! [`Nodes::new`], except for failures, which a new leader knows only from tasks still in the
+//! store. Noting an effect twice changes nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,32 +16,32 @@ use crate::model::node::{Node, NodeState};
 use crate::model::object::ObjectId;
 use crate::model::task::{Task, TaskState};
 
-/// Failures of one version of a service on one node that are kept; more make the node no worse.
+/// Failures retained per service version and node. More do not lower the node's rank further.
 const FAILURES_KEPT: usize = 4 * FAILURES_MAX;
 
-/// All nodes with what is taken of them.
+/// All nodes and their reserved resources.
 #[derive(Clone, Debug, Default)]
 pub struct Nodes {
     infos: BTreeMap<NodeId, NodeInfo>,
     states: BTreeMap<NodeId, NodeState>,
     memory: BTreeMap<NodeId, u8>,
-    /// Active tasks of each service on each node; none is no entry.
+    /// Active tasks per service and node. Zero counts are omitted.
     active: BTreeMap<(ServiceId, NodeId), u64>,
-    /// What was counted, to be taken back when it changes: tasks that are placed.
+    /// The placed tasks as they were counted, so that they can be subtracted when they change.
     counted: BTreeMap<TaskId, Arc<Task>>,
     failures: BTreeMap<(ServiceId, NodeId), Failures>,
 }
 
-/// When the newest version of a service that failed on a node did so.
+/// Failure times on one node, for the newest service version that failed there.
 #[derive(Clone, Debug, Default)]
 struct Failures {
     version: u64,
-    /// Each task once, whatever is written of it later.
+    /// One entry per task, regardless of later writes to it.
     at: VecDeque<(TaskId, Wall)>,
 }
 
 impl Nodes {
-    /// The store's nodes with its tasks on them.
+    /// Builds the table from the store.
     #[must_use]
     pub fn new(store: &Store, states: &BTreeMap<NodeId, NodeState>) -> Self {
         let mut nodes = Self { states: states.clone(), ..Self::default() };
@@ -49,8 +49,8 @@ impl Nodes {
         nodes
     }
 
-    /// Another store is followed from now on: what was in flight was refused, or a snapshot came.
-    /// Who is heard of and how much memory is used stays.
+    /// Rebuilds the table after a failed write or a snapshot restore. Node states and memory use
+    /// are kept.
     pub fn reset(&mut self, store: &Store) {
         let (states, memory) = (std::mem::take(&mut self.states), std::mem::take(&mut self.memory));
         *self = Self { states, memory, ..Self::default() };
@@ -66,7 +66,7 @@ impl Nodes {
         }
     }
 
-    /// Follows one write.
+    /// Applies one store effect.
     pub fn note(&mut self, effect: &Effect) {
         match effect {
             Effect::Node(node) => self.put_node(node),
@@ -92,7 +92,7 @@ impl Nodes {
         }
     }
 
-    /// Whether the node is heard of. A node that is not in the store yet is remembered, too.
+    /// Sets a node's liveness, even if it is not in the store yet.
     pub fn set_state(&mut self, id: NodeId, state: NodeState) {
         self.states.insert(id, state);
         if let Some(info) = self.infos.get_mut(&id) {
@@ -100,7 +100,7 @@ impl Nodes {
         }
     }
 
-    /// Whether the node is heard of; what was never said is unknown.
+    /// A node's liveness; `Unknown` if it was never set.
     #[must_use]
     pub fn state(&self, id: NodeId) -> NodeState {
         self.states.get(&id).copied().unwrap_or(NodeState::Unknown)
@@ -112,7 +112,7 @@ impl Nodes {
         &self.states
     }
 
-    /// How much memory the node says it uses.
+    /// Sets the node's reported memory use.
     pub fn set_memory(&mut self, id: NodeId, memory: u8) {
         self.memory.insert(id, memory);
         if let Some(info) = self.infos.get_mut(&id) {
@@ -127,7 +127,7 @@ impl Nodes {
         }
         let mut info = NodeInfo::new(Arc::clone(node), self.state(node.id));
         info.set_memory(self.memory.get(&node.id).copied().unwrap_or_default());
-        // A node that comes after its tasks: seldom, and never many.
+        // The node was added after its tasks, which is rare.
         for task in self.counted.values().filter(|task| task.node == Some(node.id)) {
             info.add(task);
         }
@@ -176,7 +176,8 @@ impl Nodes {
         }
     }
 
-    /// A task that failed by itself counts against its node; a global service has no choice of it.
+    /// Counts a failed task against its node. Global tasks are skipped, since they have no choice
+    /// of node.
     fn note_failure(&mut self, node: NodeId, task: &Task) {
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
         if !failed || task.slot == 0 {
@@ -196,9 +197,8 @@ impl Nodes {
         }
     }
 
-    /// Failures of the task's version of its service on the node in the last [`FAILURES_WINDOW`];
-    /// 0 when they are fewer than [`FAILURES_MAX`]. A clock that was set back makes none of them
-    /// count for longer than that.
+    /// Failures of the task's service version on the node within [`FAILURES_WINDOW`], or 0 if fewer
+    /// than [`FAILURES_MAX`]. Setting the clock back does not make a failure count indefinitely.
     pub(super) fn failures(&self, node: NodeId, task: &Task, now: Wall) -> usize {
         let Some(failures) = self.failures.get(&(task.service, node)) else { return 0 };
         if failures.version != task.spec_version {
@@ -229,8 +229,8 @@ impl Nodes {
     }
 }
 
-/// Whether a node still has what one of its tasks was given there: what the tasks before it hold is
-/// not for it. One that does not get its own holds nothing, and neither does one that waits.
+/// Whether the node can still honor the reservations of task `id` after those of the tasks before
+/// it. Tasks that no longer fit, and pending tasks, hold nothing.
 pub fn still_has<'a>(
     node: &Arc<Node>,
     tasks: impl IntoIterator<Item = &'a Arc<Task>>,
@@ -249,13 +249,13 @@ pub fn still_has<'a>(
     true
 }
 
-/// Whether the task takes what it reserves on its node: from when that is decided until it ends. A
-/// task of a global service that still waits for its node takes nothing.
+/// Whether the task holds its reservations: from assignment until it exits. A pending global task
+/// holds none.
 pub(super) fn is_placed(task: &Task) -> bool {
     task.status.state >= TaskState::Assigned && !task.status.state.is_terminal()
 }
 
-/// Whether a task that is placed counts for the spread: it is to run, or to run to its end.
+/// Whether a placed task counts for spreading: it is desired to run or to complete.
 pub(super) fn is_active(task: &Task) -> bool {
     task.is_wanted()
 }

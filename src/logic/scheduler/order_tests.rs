@@ -1,4 +1,4 @@
-//! Which of the nodes that fit a task gets: spread, preferences, failures, memory, home.
+//! Tests of node ranking: spread, placement preferences, failures and memory use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::model::task::{Task, TaskState};
 
 const NOW: Wall = Wall(1_000_000_000_000);
 
-/// Places so many tasks of service 1, which spreads over these; how many each node got.
+/// Places `count` tasks of service 1 with these spread preferences. Returns the count per node.
 fn place(nodes: &Nodes, spread: &[&str], count: u128) -> BTreeMap<u128, u64> {
     let mut overlay = Overlay::new(nodes, NOW);
     let mut got = BTreeMap::new();
@@ -51,7 +51,7 @@ fn a_preference_evens_out_its_branches_not_its_nodes() {
     assert_eq!(place(&nodes.nodes(), &over, 6), got(&[(1, 1), (2, 1), (3, 1), (4, 3)]));
     assert_eq!(place(&nodes.nodes(), &["NODE.labels.dc"], 2), got(&[(1, 1), (4, 1)]));
     assert_eq!(place(&nodes.nodes(), &["node.labels.DC"], 2), got(&[(1, 1), (2, 1)]));
-    // What cannot be spread over is skipped.
+    // Invalid spread descriptors are skipped.
     let over = ["node.hostname", "node.labels.", "x", "node.labels.dc"];
     assert_eq!(place(&nodes.nodes(), &over, 6), got(&[(1, 1), (2, 1), (3, 1), (4, 3)]));
 }
@@ -72,7 +72,7 @@ fn preferences_are_nested() {
 }
 
 #[test]
-fn tasks_that_are_there_count_in_their_branch_even_on_a_node_that_takes_no_more() {
+fn tasks_on_unschedulable_nodes_count_in_their_branch() {
     let mut nodes = labelled(&[("a", "-"), ("a", "-"), ("b", "-")]);
     nodes[0].spec.availability = Availability::Pause;
     let lab = Lab::new(nodes, vec![placed(1, 1), placed(1, 1), placed(2, 3), placed(2, 3)]);
@@ -103,10 +103,10 @@ fn a_full_branch_leaves_the_rest_to_the_others() {
 }
 
 #[test]
-fn branches_that_are_even_are_taken_by_their_best_node() {
+fn tied_branches_are_ranked_by_their_best_node() {
     let labels = [("a", "-"), ("b", "-")];
     let lab = Lab::new(labelled(&labels), vec![placed(2, 1), placed(3, 1), placed(2, 2)]);
-    // Many services of one task do not all come to the first branch.
+    // Single-task services must not all land in the first branch.
     assert_eq!(place(&lab.nodes(), &["node.labels.dc"], 1), got(&[(2, 1)]));
 }
 
@@ -162,7 +162,7 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
     assert_eq!(choose(&nodes, Wall(NOW.0 + FAILURES_WINDOW.0 - 1)), Ok(2));
     assert_eq!(choose(&nodes, Wall(NOW.0 + FAILURES_WINDOW.0)), Ok(1));
     assert_eq!(choose(&nodes, Wall(0)), Ok(1), "the clock was set back");
-    // It is last, not out.
+    // The node ranks last but is not excluded.
     let mut nodes = table(count, |_| {});
     let mut gone = node(2);
     gone.spec.availability = Availability::Drain;
@@ -171,7 +171,7 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
 }
 
 #[test]
-fn memory_in_use_decides_among_equals_and_is_no_reason_to_refuse() {
+fn memory_use_only_breaks_ties() {
     let mut nodes = Lab::new(vec![node(1), node(2)], vec![]).nodes();
     nodes.set_memory(NodeId::new(1), 4);
     assert_eq!(place(&nodes, &[], 1), got(&[(2, 1)]));

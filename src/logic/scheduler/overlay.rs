@@ -1,7 +1,7 @@
-//! The table of nodes with one decision's own tasks on top.
+//! The node table plus the uncommitted placements of one scheduling pass.
 //!
-//! Tasks that are alike are placed from one sorted tree of nodes: the first one asks all filters of
-//! all nodes, each further one only those of the node that was chosen before.
+//! Identical tasks are placed from one sorted tree of nodes. The first runs all filters on all
+//! nodes; each further one rechecks only the node chosen last.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,21 +16,21 @@ use crate::model::node::Availability;
 use crate::model::service::{Port, TaskSpec};
 use crate::model::task::Task;
 
-/// The table with own tasks on top.
+/// A copy-on-write view of the node table.
 #[derive(Debug)]
 pub struct Overlay<'a> {
     nodes: &'a Nodes,
     now: Wall,
-    /// Nodes whose tasks are not those of the table.
+    /// Nodes that differ from the table.
     own: BTreeMap<NodeId, NodeInfo>,
-    /// Active tasks where they are not those of the table.
+    /// Active task counts that differ from the table.
     active: BTreeMap<(ServiceId, NodeId), u64>,
-    /// Tasks that are not as the table has them; `None` takes nothing.
+    /// Tasks that differ from the table; `None` holds no resources.
     tasks: BTreeMap<TaskId, Option<Task>>,
     group: Option<Group>,
 }
 
-/// The tasks that were placed last, and the nodes for one more of them.
+/// The kind of task placed last, and the ranked nodes for the next one like it.
 #[derive(Debug)]
 struct Group {
     service: ServiceId,
@@ -38,7 +38,7 @@ struct Group {
     spec_version: u64,
     ports: Vec<Port>,
     tree: Tree,
-    /// Why there is no node for one more, once that was asked.
+    /// Cached explanation of why no node fits.
     refusal: Option<String>,
 }
 
@@ -52,7 +52,7 @@ impl Group {
 }
 
 impl<'a> Overlay<'a> {
-    /// The table as it is.
+    /// An overlay without changes.
     #[must_use]
     pub const fn new(nodes: &'a Nodes, now: Wall) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// A task is like this, whatever the table says of it.
+    /// Overrides the table's version of a task.
     pub fn put(&mut self, task: &Task) {
         self.take_back(task.id);
         if is_placed(task) {
@@ -73,7 +73,7 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// A task takes nothing any more.
+    /// Releases a task's resources.
     pub fn take_back(&mut self, id: TaskId) {
         let old = match self.tasks.get_mut(&id) {
             Some(own) => own.take(),
@@ -122,11 +122,10 @@ impl<'a> Overlay<'a> {
         own.unwrap_or_else(|| self.nodes.active(service, node))
     }
 
-    /// Gives the task the best node for it, and what it gets of that node's generic resources; or
-    /// says why there is none, in swarm's words.
+    /// Assigns the task to the best node and picks its generic resources.
     ///
     /// # Errors
-    /// The text for the task's status.
+    /// Why no node fits, in Swarm's wording, for the task's status.
     pub fn place(&mut self, task: &mut Task) -> Result<NodeId, String> {
         self.take_back(task.id);
         if self.group.as_ref().is_none_or(|group| !group.is_of(task)) {
@@ -153,8 +152,8 @@ impl<'a> Overlay<'a> {
         Ok(node)
     }
 
-    /// The same for a task that is to run on one of these nodes or nowhere. It may use what the
-    /// `replaced` tasks hold, so it must not start before they have stopped.
+    /// Like `place`, but restricted to `nodes`. The task may use what the `replaced` tasks hold, so
+    /// it must not start before they have stopped.
     ///
     /// # Errors
     /// The text for the task's status.
@@ -246,7 +245,7 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// The node's rank for one more such task; `None` when a filter refuses it.
+    /// The node's rank for another task like this; `None` if a filter rejects it.
     fn rank(&self, node: NodeId, task: &Task) -> Option<Rank> {
         self.rank_of(self.info(node)?, self.active(task.service, node), task)
     }
@@ -272,8 +271,8 @@ impl<'a> Overlay<'a> {
         refusals.explain()
     }
 
-    /// Tasks of the task's service in the branches of its spread on the way to the node, and at
-    /// last on the node: which branch, and how many.
+    /// The service's task counts as `(branch, count)` for each spread branch on the path to the
+    /// node, and finally for the node itself.
     pub(super) fn spread_counts(&mut self, task: &Task, node: NodeId) -> Vec<(u128, u64)> {
         if self.group.as_ref().is_none_or(|group| !group.is_of(task)) {
             self.group = Some(self.group_of(task));
@@ -285,14 +284,14 @@ impl<'a> Overlay<'a> {
         counts
     }
 
-    /// Whether the node is one that a global service wants to be on: it may run tasks, fulfils the
-    /// constraints and platforms, and has the devices.
+    /// Whether the node is eligible for a global service: it is neither down nor drained, and
+    /// satisfies the constraints, platforms and devices.
     #[must_use]
     pub fn eligible(&self, node: NodeId, task: &TaskSpec) -> bool {
         self.nodes.infos().get(&node).is_some_and(|info| filter::eligible(info, task))
     }
 
-    /// Whether the user lets new tasks come to the node.
+    /// Whether the node's availability is `active`.
     #[must_use]
     pub fn is_active(&self, node: NodeId) -> bool {
         let active = |info: &NodeInfo| info.node.spec.availability == Availability::Active;

@@ -4,8 +4,8 @@
 use super::constraint::normal_arch;
 use crate::model::node::Platform;
 
-/// Whether the node runs what is made for `wanted`. What `wanted` leaves open fits: Docker names no
-/// variants, and no architecture for an image for ARM.
+/// Whether a node of platform `has` can run `wanted`. Empty fields match anything: Docker sends no
+/// variant, and no architecture for ARM images.
 pub(super) fn runs(has: &Platform, wanted: &Platform) -> bool {
     let (has_arch, has_version) = parts(has);
     let (arch, version) = parts(wanted);
@@ -14,7 +14,7 @@ pub(super) fn runs(has: &Platform, wanted: &Platform) -> bool {
     same_os
         && match (has_arch, arch) {
             (_, "") => true,
-            // A 64-bit ARM runs programs for every 32-bit one.
+            // 64-bit ARM runs binaries for every 32-bit variant.
             ("arm64", "arm") => open || version.is_some(),
             ("arm", "arm") => open || version.is_some_and(|it| Some(it) <= has_version),
             ("amd64", "386") => true,
@@ -24,8 +24,8 @@ pub(super) fn runs(has: &Platform, wanted: &Platform) -> bool {
         }
 }
 
-/// Architecture in one word, and the number of its variant: what has none is the first of its
-/// kind, but for `arm` it is 7. `None` for a variant that nobody knows.
+/// The normalized architecture and variant number. The default variant is the architecture's first,
+/// except 7 for `arm`. `None` for an unknown variant.
 fn parts(platform: &Platform) -> (&str, Option<u8>) {
     let arch = normal_arch(&platform.arch);
     let number = platform.variant.trim_start_matches(['v', 'V']);
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_runs_its_own_kind_and_what_came_before() {
+    fn node_runs_its_own_and_older_variants() {
         for (has, wanted, fits) in [
             ("linux/arm64/v8", "linux/arm64", true),
             ("linux/arm64", "linux/arm64/v8", true),

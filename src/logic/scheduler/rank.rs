@@ -1,38 +1,38 @@
-//! The order of nodes: swarm's, kept sorted while tasks are placed, and split into branches by
-//! placement preferences (swarmkit `scheduler/decision_tree.go`, `nodeset.go`).
+//! Ranks nodes as Swarm does, grouped into branches by placement preference and kept sorted while
+//! tasks are placed (swarmkit `scheduler/decision_tree.go`, `nodeset.go`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::NodeId;
 use crate::model::node::Node;
 
-/// Placement preferences that are followed, the first ones; the rest is not looked at.
+/// Placement preferences beyond this many are ignored.
 pub const SPREAD_MAX: usize = 16;
 
-/// How good a node is for a task; the least is the best.
+/// A node's rank for a task; lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
-    /// Failures of the service's version there, if they are many.
+    /// Failures of the service's version on the node, if above the threshold.
     pub(super) failures: usize,
     /// Active tasks of the service.
     pub(super) of_service: u64,
-    /// Tasks.
+    /// All unfinished tasks on the node.
     pub(super) tasks: u64,
     /// Tenths of its memory in use.
     pub(super) memory: u8,
-    /// Decides in the end.
+    /// The final tie-breaker.
     pub(super) node: NodeId,
 }
 
 /// Nodes that a task may be placed on, by branch and rank.
 ///
-/// The next task goes to the branch with fewest tasks of the service, level by level; among equal
-/// ones to that with the best node. Placed one by one this fills the branches as evenly as swarmkit
-/// does at once. Tasks on nodes that cannot take any more count, too.
+/// At each level the next task goes to the branch with the fewest tasks of the service; ties go to
+/// the branch with the best node. Placing tasks one by one spreads them as evenly as swarmkit's
+/// batch placement. Tasks on nodes that accept no more count too.
 #[derive(Debug)]
 pub(super) struct Tree {
     root: Branch,
-    /// Where each node sits: the children to go down, and its rank while it may be chosen.
+    /// Each node's path of child indexes, and its rank while it is schedulable.
     seats: BTreeMap<NodeId, (Vec<usize>, Option<Rank>)>,
 }
 
@@ -40,12 +40,12 @@ pub(super) struct Tree {
 struct Branch {
     /// Active tasks of the service in it.
     tasks: u64,
-    /// Nodes of a branch at the bottom.
+    /// The nodes of a leaf branch.
     ranks: BTreeSet<Rank>,
-    /// Children of a branch above it by label value.
+    /// An inner branch's child indexes, by label value.
     names: BTreeMap<String, usize>,
     children: Vec<Branch>,
-    /// Children with a node that may be chosen.
+    /// Children that have a schedulable node.
     order: BTreeSet<(u64, Rank, usize)>,
 }
 
@@ -57,7 +57,7 @@ impl Branch {
         }
     }
 
-    /// Puts a node's rank in the place of its old one, and counts tasks, from here down the path.
+    /// Replaces a node's rank and adds `more` tasks along `path`.
     fn update(&mut self, path: &[usize], old: Option<Rank>, new: Option<Rank>, more: u64) {
         self.tasks += more;
         let Some((at, rest)) = path.split_first() else {
@@ -83,7 +83,7 @@ impl Tree {
         Self { root: Branch::default(), seats: BTreeMap::new() }
     }
 
-    /// Adds a node with the service's tasks on it, and its rank if it may be chosen.
+    /// Adds a node with its count of the service's tasks, and its rank if it is schedulable.
     pub(super) fn insert(
         &mut self,
         node: &Node,
@@ -115,7 +115,7 @@ impl Tree {
         self.root.best().map(|rank| rank.node)
     }
 
-    /// A task was placed on the node, which now has this rank, or cannot take one more.
+    /// Records a placement. `rank` is the node's new rank, or `None` if it is full.
     pub(super) fn placed(&mut self, node: NodeId, rank: Option<Rank>) {
         if let Some((path, seat)) = self.seats.get_mut(&node) {
             let old = std::mem::replace(seat, rank);
@@ -123,8 +123,7 @@ impl Tree {
         }
     }
 
-    /// Number of the service's tasks at the node's branches, from the top down to the branch where
-    /// the nodes are.
+    /// The service's task count in each branch on the path from the root to the node.
     pub(super) fn counts(&self, node: NodeId) -> Vec<(usize, u64)> {
         let path = self.seats.get(&node).map_or(&[][..], |(path, _)| path);
         let mut branch = &self.root;
@@ -138,8 +137,8 @@ impl Tree {
     }
 }
 
-/// The node's value for `node.labels.X` or `engine.labels.X`; what is not there is empty, and a
-/// branch of its own. `None` for what cannot be spread over: it is skipped, as swarmkit does.
+/// The node's value for `node.labels.X` or `engine.labels.X`. A missing label is empty and forms
+/// its own branch. `None` for other descriptors, which are skipped as in swarmkit.
 fn value<'a>(node: &'a Node, over: &str) -> Option<&'a str> {
     let label = |prefix: &str| {
         let (head, key) = over.split_at_checked(prefix.len())?;

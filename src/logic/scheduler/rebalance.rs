@@ -1,14 +1,14 @@
-//! Which task would be better off elsewhere: opt-in, slow, one at a time.
+//! Opt-in rebalancing: picks one task at a time to move to a less loaded node.
 //!
-//! Swarm never moves a running task, so a node that comes back stays empty. Where the cluster asks
-//! for it, the manager lets [`rebalance`] name one task, moves it, and asks again later. A task
-//! is named only if the scheduler, asked now, would put its successor where the service has at
-//! least two tasks less (on the node, or in the branch of a placement preference). Each move
-//! so evens the spread out and none is undone by a later one.
+//! Swarm never moves a running task, so a node that returns stays empty. If the cluster enables it,
+//! the manager calls [`rebalance`], moves the task that it picks, and calls it again later. A task
+//! is picked only if the scheduler would now place its successor on a node, or in a preference
+//! branch, with at least two fewer tasks of the service. Every move therefore improves the spread,
+//! and no later move undoes it.
 //!
-//! Left alone are: global services and jobs; services with one replica, under an update, or with a
-//! task that does not run; tasks that stop when they are cut off; tasks that write to a named volume
-//! or a bind mount, because what they wrote stays behind.
+//! These are never moved: global services and jobs; services with one replica, an update in
+//! progress or a task that is not running; `on_disconnect=stop` tasks; and tasks that write to a
+//! named volume or bind mount, whose data would stay behind.
 
 use std::sync::Arc;
 
@@ -22,31 +22,31 @@ use crate::model::node::{Availability, NodeState};
 use crate::model::service::{Mode, MountKind, OnDisconnect, Service, TaskSpec, UpdateState};
 use crate::model::task::{Task, TaskState};
 
-/// Between two moves, and between two looks while a service is not at rest.
+/// Interval between moves, and between checks while a service has not settled.
 pub const REBALANCE_EVERY: Span = Span::from_secs(60);
 
-/// A moved task whose successor does not run holds up other moves for this long.
+/// How long a move whose successor is not running blocks other moves.
 pub const REBALANCE_PATIENCE: Span = Span::from_secs(600);
 
-/// The last move, as the manager remembers it. A new leader remembers none.
+/// The last move. It is held in memory only, so a new leader has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moved {
     /// The service of the task.
     pub service: ServiceId,
-    /// When it was named.
+    /// When the task was picked.
     pub at: Time,
 }
 
-/// What a look gave.
+/// The result of a rebalance check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rebalance {
-    /// To be replaced now.
+    /// The task to move now.
     pub task: Option<(ServiceId, TaskId)>,
-    /// When to look again; `None` when nothing is to be gained until a node or a service changes.
+    /// When to check again; `None` if nothing can improve until a node or service changes.
     pub again: Option<Time>,
 }
 
-/// Names the task that is to move now, if any.
+/// Picks the task to move now, if any.
 #[must_use]
 pub fn rebalance(store: &Store, nodes: &Nodes, now: Now, last: Option<Moved>) -> Rebalance {
     if !store.cluster().is_some_and(|cluster| cluster.rebalance) {
@@ -64,7 +64,7 @@ pub fn rebalance(store: &Store, nodes: &Nodes, now: Now, last: Option<Moved>) ->
         }
     }
     let mut unsettled = false;
-    // The next service comes next: one whose moves come to nothing holds up no other.
+    // Go round-robin, so that a service whose moves fail does not block others.
     let done = |service: &Service| last.is_some_and(|last| service.id <= last.service);
     let mut services: Vec<&Service> =
         store.services().map(AsRef::as_ref).filter(|service| is_movable(service)).collect();
@@ -81,7 +81,7 @@ pub fn rebalance(store: &Store, nodes: &Nodes, now: Now, last: Option<Moved>) ->
     Rebalance { task: None, again: again.filter(|_| unsettled) }
 }
 
-/// A kind of service whose tasks may be moved at all.
+/// Whether the service's tasks may be moved at all.
 fn is_movable(service: &Service) -> bool {
     let several = match service.spec.mode {
         Mode::Replicated { replicas } => replicas > 1,
@@ -96,13 +96,13 @@ fn is_movable(service: &Service) -> bool {
             | UpdateState::RollbackPaused,
         ) => true,
     };
-    // While it moves, two of a slot run: no task that must not may be moved.
+    // A move runs two tasks of a slot at once, which some tasks must never do.
     let task = &service.spec.task;
     let alone = task.on_disconnect == OnDisconnect::Stop;
     several && !updating && !alone && !leaves_behind(task)
 }
 
-/// The tasks write to what stays on the node.
+/// Whether the task writes to node-local storage.
 fn leaves_behind(task: &TaskSpec) -> bool {
     task.container.mounts.iter().filter(|mount| !mount.read_only).any(|mount| match &mount.kind {
         MountKind::Bind { .. } | MountKind::BindReadOnly { .. } => true,
@@ -111,7 +111,7 @@ fn leaves_behind(task: &TaskSpec) -> bool {
     })
 }
 
-/// The service's tasks that have not ended, but for those that were replaced and whose node is down.
+/// The service's unfinished tasks, except replaced ones on down nodes.
 fn live<'a>(
     store: &'a Store,
     nodes: &'a Nodes,
@@ -122,7 +122,7 @@ fn live<'a>(
     tasks.filter(move |it| !it.status.state.is_terminal() && (it.is_wanted() || !lost(it)))
 }
 
-/// Every task that is wanted runs, there are as many as wanted, and none is to stop.
+/// Whether exactly the desired number of up-to-date tasks run and none is stopping.
 fn is_at_rest(store: &Store, nodes: &Nodes, service: &Service) -> bool {
     let Mode::Replicated { replicas } = service.spec.mode else { return true };
     let live = || live(store, nodes, service);
@@ -133,11 +133,11 @@ fn is_at_rest(store: &Store, nodes: &Nodes, service: &Service) -> bool {
     live().all(|task| at_rest(task)) && u64::try_from(live().count()).is_ok_and(|n| n == replicas)
 }
 
-/// A task of the service whose successor would come to where at least two tasks less are: on the
-/// fullest node, the one in the highest slot.
+/// Picks the highest slot on the most loaded node, if its successor would land where there are at
+/// least two fewer tasks.
 fn candidate(store: &Store, nodes: &Nodes, service: &Service, now: Now) -> Option<TaskId> {
     let live = || live(store, nodes, service);
-    // Where a task of the newest spec would come to.
+    // Find where a task with the current spec would be placed.
     let mut probe = live().next()?.as_ref().clone();
     (probe.spec, probe.spec_version) = (service.spec.task.clone(), service.spec_version);
     if probe.spec.placement.spread.is_empty() && !could_gain(nodes, service.id) {
@@ -153,13 +153,13 @@ fn candidate(store: &Store, nodes: &Nodes, service: &Service, now: Now) -> Optio
     (probe.id, probe.node, probe.generic) = (id, None, Vec::new());
     let to = overlay.place(&mut probe).ok()?;
     overlay.take_back(id);
-    // Without the task on either node: one less where it is than before.
+    // These counts exclude the task on both nodes.
     let there = overlay.spread_counts(&probe, to);
     let fork = before.iter().zip(&there).find(|((from, _), (to, _))| from != to);
     fork.filter(|((_, from), (_, to))| *from >= to + 2).map(|_| id)
 }
 
-/// A quick look at numbers alone: some node that may take tasks has two less than another one.
+/// A cheap precheck: whether some schedulable node has two fewer tasks than another node.
 fn could_gain(nodes: &Nodes, service: ServiceId) -> bool {
     let open = |info: &&NodeInfo| {
         info.state == NodeState::Ready && info.node.spec.availability == Availability::Active

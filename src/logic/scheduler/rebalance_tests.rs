@@ -1,4 +1,4 @@
-//! Which task is to move, and that moving comes to an end.
+//! Tests of which task is rebalanced, and that rebalancing terminates.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ fn now(seconds: u64) -> Now {
     Now { mono: Time(Span::from_secs(seconds).0), wall: Wall(0) }
 }
 
-/// A cluster that wants to be rebalanced.
+/// A cluster with rebalancing enabled.
 struct Lab {
     store: Store,
     nodes: Nodes,
@@ -65,7 +65,7 @@ impl Lab {
     fn edit_service(&mut self, change: impl FnOnce(&mut Service)) {
         let mut service = Arc::unwrap_or_clone(Arc::clone(self.store.service(SERVICE).unwrap()));
         change(&mut service);
-        // A new placement alone makes no task an old one.
+        // A placement change alone does not make tasks outdated.
         self.put(Object::Service(Box::new(service)));
     }
 
@@ -86,7 +86,7 @@ impl Lab {
 }
 
 #[test]
-fn a_task_moves_from_the_fullest_to_the_emptiest_node_where_two_are_between() {
+fn task_moves_when_node_counts_differ_by_two() {
     for (on, moves) in [
         (&[1, 2, 3, 4][..], None),
         (&[1, 1, 2, 3], Some(2)),
@@ -105,7 +105,7 @@ fn a_task_moves_from_the_fullest_to_the_emptiest_node_where_two_are_between() {
 }
 
 #[test]
-fn where_the_cluster_does_not_ask_for_it_nothing_moves() {
+fn nothing_moves_when_rebalancing_is_disabled() {
     let mut lab = Lab::new(&[1, 1, 1]);
     lab.put(Object::Cluster(Box::new(fixture::cluster(1))));
     let nothing = Rebalance::default();
@@ -126,11 +126,11 @@ fn bind() -> MountKind {
     MountKind::Bind { source, propagation: Propagation::Rprivate, non_recursive: false }
 }
 
-/// What is changed of the service, and whether a task of it moves.
+/// A change to the service, and whether a task then moves.
 type Case = (fn(&mut Service), bool);
 
 #[test]
-fn what_leaves_something_behind_or_is_no_replicated_service_stays() {
+fn only_stateless_settled_replicated_services_move() {
     fn update(service: &mut Service, state: UpdateState) {
         let (started, completed, message) = (None, None, String::new());
         service.update_status = Some(UpdateStatus { state, started, completed, message });
@@ -148,7 +148,7 @@ fn what_leaves_something_behind_or_is_no_replicated_service_stays() {
         (|it| update(it, UpdateState::Updating), false),
         (|it| update(it, UpdateState::Paused), false),
         (|it| update(it, UpdateState::Completed), true),
-        // As many tasks as wanted, none of an older spec.
+        // The replica count must be met, with no outdated task.
         (|it| it.spec.mode = Mode::Replicated { replicas: 4 }, false),
         (
             |it| {
@@ -166,7 +166,7 @@ fn what_leaves_something_behind_or_is_no_replicated_service_stays() {
 }
 
 #[test]
-fn a_service_that_is_not_at_rest_is_looked_at_later() {
+fn unsettled_service_is_rechecked_later() {
     let changes: [fn(&mut Task); 4] = [
         |task| task.status.state = TaskState::Preparing,
         |task| task.desired = TaskState::Ready,
@@ -186,7 +186,7 @@ fn a_service_that_is_not_at_rest_is_looked_at_later() {
 }
 
 #[test]
-fn one_task_at_a_time_and_seldom() {
+fn moves_are_serialized_and_rate_limited() {
     let mut lab = Lab::new(&[1, 1, 1]);
     let mut other = fixture::service(2, "other");
     other.spec.mode = Mode::Replicated { replicas: 1 };
@@ -194,7 +194,7 @@ fn one_task_at_a_time_and_seldom() {
     let last = Some(Moved { service: ServiceId::new(2), at: Time(0) });
     let look = |lab: &Lab, seconds| rebalance(&lab.store, &lab.nodes, now(seconds), last);
     assert_eq!(look(&lab, 59), Rebalance { task: None, again: Some(Time(REBALANCE_EVERY.0)) });
-    // The service of the last move is not at rest: it has no task.
+    // The last moved service has not settled: it has no task.
     assert_eq!(look(&lab, 60).task, None);
     assert_eq!(look(&lab, REBALANCE_PATIENCE.0 / 1_000_000 - 1).task, None);
     assert!(look(&lab, REBALANCE_PATIENCE.0 / 1_000_000).task.is_some());
@@ -259,7 +259,7 @@ fn branches_of_a_preference_are_evened_out_first() {
     // Inside a branch, too.
     assert_eq!(lab(&[1, 1, 3, 4]).moves(), Some(2));
     assert_eq!(lab(&[1, 1, 3]).moves(), Some(2));
-    // One more in a branch is even, though the other one has the emptier nodes.
+    // A difference of one between branches is balanced, even if the other branch has emptier nodes.
     let mut even = lab(&[1, 2, 3]);
     for id in 1..=2 {
         let mut other = fixture::task(100 + id, 2);
@@ -271,7 +271,7 @@ fn branches_of_a_preference_are_evened_out_first() {
 
 proptest! {
     #[test]
-    fn moves_come_to_an_end_at_an_even_spread(on in proptest::collection::vec(1..5u128, 2..14)) {
+    fn rebalancing_terminates_with_an_even_spread(on in proptest::collection::vec(1..5u128, 2..14)) {
         let mut lab = Lab::new(&on);
         let mut moves = 0;
         while let Some(id) = lab.moves() {

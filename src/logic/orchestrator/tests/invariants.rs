@@ -1,4 +1,4 @@
-//! What holds after each look, whatever happened.
+//! Invariants checked after every reconcile.
 
 use std::collections::BTreeMap;
 
@@ -112,7 +112,7 @@ impl Lab {
         }
     }
 
-    /// Two tasks that their workers stop when they are cut off never run at once.
+    /// Two `on_disconnect=stop` tasks of a slot never run at the same time.
     pub(super) fn invariant_one_runs_with_a_lease(&self, starts: &Task) {
         if starts.spec.on_disconnect == OnDisconnect::Keep {
             return;

@@ -1,4 +1,4 @@
-//! The words of the scripts.
+//! Parses the arguments of script commands.
 
 use crate::base::id::NetworkId;
 use crate::base::time::Span;

@@ -1,8 +1,8 @@
-//! How often a leader tells that it lives.
+//! Tests of the heartbeat interval.
 
 use super::lab::Lab;
 
-/// Milliseconds until the next heartbeat, a millisecond after one and after these commands.
+/// Milliseconds until the next heartbeat, after running `commands` 1 ms after the previous one.
 fn next_after(commands: &[&str]) -> u64 {
     let mut lab = Lab::after(&["members 1 2 3", "tick 1", "settle", "tick 1", "advance 1"]);
     commands.iter().for_each(|command| lab.run(command));
@@ -11,10 +11,10 @@ fn next_after(commands: &[&str]) -> u64 {
 }
 
 #[test]
-fn heartbeats_are_few_while_all_have_answered_and_one_that_is_lost_is_followed_soon() {
+fn heartbeats_slow_down_when_idle_and_speed_up_after_loss() {
     assert_eq!(next_after(&["settle"]), 249);
     assert_eq!(next_after(&["lose"]), 99);
     assert_eq!(next_after(&["lose 1>3", "settle"]), 99, "one is enough");
-    // The others do not know yet that it is committed.
+    // The followers do not know the new commit index yet.
     assert_eq!(next_after(&["settle", "propose 1 a", "settle"]), 99);
 }

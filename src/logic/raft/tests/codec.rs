@@ -1,4 +1,4 @@
-//! The frozen bytes of messages, members and snapshots, and hostile ones.
+//! Golden encodings of messages, memberships and snapshots, and handling of malformed input.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ fn entry(index: u64, payload: Payload) -> Entry {
     Entry { index, term: 7, payload }
 }
 
-/// One of each.
+/// One message of each kind.
 fn bodies() -> Vec<Body> {
     vec![
         Body::Vote { pre: true, transfer: false, last_index: 300, last_term: 6 },
@@ -64,7 +64,7 @@ fn bodies() -> Vec<Body> {
     ]
 }
 
-/// Records of the log's file: those of a release before there were members among them.
+/// Log records, including one from a release that predates membership entries.
 fn records() -> Vec<Entry> {
     let store = wire::encode(Kind::STORE_ENTRY, 1, &"x", 100).expect("short");
     vec![
@@ -100,7 +100,7 @@ fn the_bytes_are_frozen() {
 }
 
 #[test]
-fn a_snapshot_from_before_there_were_members_is_read() {
+fn snapshot_without_membership_is_readable() {
     let old = wire::encode(Kind::STORE_SNAPSHOT, 1, &"state", 100).expect("short");
     let (members, store) = from_snapshot(&old).expect("is read");
     assert!(members.is_empty());
@@ -108,7 +108,7 @@ fn a_snapshot_from_before_there_were_members_is_read() {
 }
 
 #[test]
-fn what_is_not_known_is_an_error() {
+fn unknown_kinds_are_errors() {
     for kind in [Kind::RAFT_MESSAGE, Kind::STORE_SNAPSHOT, Kind(999)] {
         let data = wire::encode(kind, 1, &(), 100).expect("short");
         let unknown = CodecError::Wire(WireError::Unknown { kind, version: 1 });
@@ -144,7 +144,7 @@ fn the_largest_of_each_fits() {
 }
 
 #[test]
-fn every_cut_is_refused() {
+fn truncated_messages_are_rejected() {
     for body in bodies() {
         let bytes = encode_message(&Message { epoch: 1, term: 2, body }).expect("encodes");
         for end in 0..bytes.len() {
@@ -167,7 +167,7 @@ fn payload() -> impl Strategy<Value = Payload> {
 
 proptest! {
     #[test]
-    fn what_is_encoded_comes_back(
+    fn encoding_round_trips(
         numbers in any::<(u64, u64, u64, u64)>(),
         payloads in proptest::collection::vec(payload(), 0..5),
     ) {
@@ -186,9 +186,9 @@ proptest! {
         prop_assert_eq!(decode_message(&bytes), Ok(message));
     }
 
-    /// Whatever comes, there is no panic and what is taken says the same again.
+    /// Decoding never panics, and whatever decodes also round-trips.
     #[test]
-    fn any_bytes_are_refused_or_say_the_same_again(
+    fn arbitrary_bytes_are_rejected_or_round_trip(
         tail in proptest::collection::vec(any::<u8>(), 0..60),
         kind in 192u16..199,
     ) {

@@ -1,11 +1,11 @@
-//! Snapshots and what is left of the log (section 7 of the paper).
+//! Tests of snapshots and log compaction (section 7 of the Raft paper).
 
 use super::member::id;
 use super::paper::led;
 use crate::logic::raft::io::{Body, Input, Members, Message, Output};
 
 #[test]
-fn paper_7_a_snapshot_takes_the_place_of_the_log_and_carries_the_members() {
+fn paper_7_snapshot_replaces_the_log_and_carries_membership() {
     let mut lab = led(&["stop 3", "bytes 1 300000", "bytes 1 300000", "lose 1>3", "settle"]);
     for command in ["save 1", "start 3", "advance 200", "tick 1", "settle", "give 1 3 600000"] {
         lab.run(command);
@@ -22,7 +22,7 @@ fn paper_7_a_snapshot_takes_the_place_of_the_log_and_carries_the_members() {
 }
 
 #[test]
-fn paper_7_what_follows_the_snapshot_is_kept() {
+fn paper_7_entries_after_the_snapshot_are_kept() {
     let mut lab = led(&["say 2 1 2 append 2/2 3/2 4/2 5/2", "persist 2"]);
     assert_eq!(lab.log(2), "1/1 2/2 3/2 4/2 5/2");
     let body = Body::Snapshot {
@@ -59,7 +59,7 @@ fn paper_7_a_joiner_knows_the_members_from_the_snapshot() {
 }
 
 #[test]
-fn a_snapshot_whose_checksum_is_wrong_is_asked_for_anew() {
+fn snapshot_with_bad_checksum_is_requested_again() {
     for (checksum, whole) in [(crc32fast::hash(b"12345678"), true), (7, false)] {
         let mut lab = led(&[]);
         let body = Body::Snapshot {
@@ -94,7 +94,7 @@ fn nothing_that_is_not_durable_is_compacted() {
 }
 
 #[test]
-fn what_a_snapshot_needs_behind_it_is_kept_while_it_is_sent() {
+fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
     let mut lab = led(&["stop 3", "bytes 1 300000", "bytes 1 300000", "lose 1>3", "settle"]);
     for command in ["save 1", "start 3", "advance 200", "tick 1", "settle", "give 1 3 600000"] {
         lab.run(command);

@@ -1,5 +1,5 @@
-//! Whatever a confused or hostile member says, in whatever state: no panic, and what was promised
-//! holds (the checks of [`Member`](super::member::Member)).
+//! Fuzz test: arbitrary messages in any state must not cause a panic or fail the durability checks
+//! of [`Member`](super::member::Member).
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ struct Liar {
 }
 
 impl Liar {
-    /// Mostly small, so that it is near what is true; sometimes as large as it can be.
+    /// Usually small, to be plausible; sometimes near the maximum.
     fn number(&mut self) -> u64 {
         match self.rng.below(12) {
             0 => u64::MAX - self.rng.below(2),
@@ -126,7 +126,7 @@ impl Liar {
     }
 }
 
-/// One of the machine's calls, made at any time.
+/// Calls a random API method.
 fn call(liar: &mut Liar, member: &mut Member, now: Time) -> Vec<Output> {
     let mut out = Vec::new();
     let snapshot = member.snapshot(8);
@@ -209,7 +209,7 @@ fn no_message_breaks_a_member() {
 }
 
 #[test]
-fn pieces_of_a_snapshot_that_is_not_needed_any_more_are_let_go() {
+fn obsolete_partial_snapshot_is_dropped() {
     let mut lab = Lab::after(&[
         "members 1 2 3",
         "tick 1",

@@ -1,4 +1,4 @@
-//! A few members, moved by hand: one command a line.
+//! A small Raft cluster driven by script commands, one per line.
 //!
 //! ```text
 //! members 1 2 3 [learners 4]  start with these; entry 1 of term 1 names them, durable and committed
@@ -55,7 +55,7 @@ fn pair(text: &str) -> (u64, u64) {
 }
 
 impl Lab {
-    /// After these commands.
+    /// A cluster that has run these commands.
     pub(super) fn after(commands: &[&str]) -> Self {
         let mut lab = Self { now: Time(1_000_000), ..Self::default() };
         for command in commands {
@@ -109,7 +109,7 @@ impl Lab {
         self.take(at, out);
     }
 
-    /// Calls the machine and flushes it.
+    /// Calls the state machine and flushes it.
     fn call<T>(&mut self, at: u64, call: impl FnOnce(&mut Raft, Time, &mut Vec<Output>) -> T) -> T {
         let (now, mut out) = (self.now, Vec::new());
         let member = self.member(at);
@@ -146,7 +146,7 @@ impl Lab {
         self.step(id(number), Input::Tick);
     }
 
-    /// Further entries in a member's log, on its disk.
+    /// Appends entries directly to a member's disk.
     fn entries(&mut self, at: u64, words: &[&str]) {
         for word in words {
             let (index, term) = pair(word);

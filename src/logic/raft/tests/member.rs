@@ -1,4 +1,4 @@
-//! One member with its disk, for tests: what is durable, what is on its way, what was applied.
+//! A test member with a simulated disk: durable state, pending writes and applied entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::logic::raft::io::{
 };
 use crate::model::wire::HardState;
 
-/// What is durable.
+/// The durable state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) hard: HardState,
@@ -30,7 +30,7 @@ impl Disk {
         self.entries.last().map_or(self.base(), |last| (last.index, last.term))
     }
 
-    /// Who takes part, as of the last entry.
+    /// The latest membership.
     pub(super) fn members(&self) -> Option<Members> {
         let of = |entry: &Entry| match &entry.payload {
             Payload::Members(members) => Some(members.clone()),
@@ -61,7 +61,8 @@ impl Disk {
         }
     }
 
-    /// A snapshot takes the place of what it holds, and of all where the logs differ.
+    /// Saves a snapshot. Drops the entries that it covers, or all entries if the log conflicts with
+    /// it.
     pub(super) fn save(&mut self, snapshot: Snapshot) {
         let (index, term) = (snapshot.index, snapshot.term);
         let holds = self.base() == (index, term)
@@ -71,7 +72,6 @@ impl Disk {
     }
 }
 
-/// One member.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) id: NodeId,
@@ -81,9 +81,9 @@ pub(super) struct Member {
     /// Applied through this index; the state is a fold over all that was applied.
     pub(super) applied: u64,
     pub(super) state: u64,
-    /// How often it was started.
+    /// Number of starts.
     lives: u8,
-    /// Makes the chance of a run another.
+    /// Varies the random seed between runs.
     salt: u64,
 }
 
@@ -91,7 +91,7 @@ pub(super) fn id(number: u64) -> NodeId {
     NodeId::new(u128::from(number))
 }
 
-/// One more entry in a state.
+/// Folds an entry into the state hash.
 pub(super) fn fold(state: u64, entry: &Entry) -> u64 {
     let bytes = match &entry.payload {
         Payload::Nothing => 0,
@@ -136,7 +136,7 @@ impl Member {
         }
     }
 
-    /// Starts with what is durable.
+    /// Starts from the durable state.
     pub(super) fn start(&mut self, now: Time, timing: Timing) {
         self.lives = self.lives.wrapping_add(1);
         self.under_way.clear();
@@ -161,7 +161,7 @@ impl Member {
         out
     }
 
-    /// Does what concerns this member alone, and checks what its messages promise.
+    /// Performs the local outputs and checks each message's durability guarantee.
     pub(super) fn take(&mut self, out: &[Output]) {
         for output in out {
             match output {
@@ -197,7 +197,7 @@ impl Member {
         self.state = u64::from_le_bytes(bytes);
     }
 
-    /// Nothing is promised that a crash could take back.
+    /// Asserts that a message depends on nothing that a crash could undo.
     fn check_promise(&self, to: NodeId, message: &Message) {
         let hard = self.disk.hard;
         match &message.body {
@@ -226,7 +226,7 @@ impl Member {
         Some(Snapshot { index, term, members, data: Arc::from(data) })
     }
 
-    /// The disk does its oldest write.
+    /// Completes the oldest pending write.
     pub(super) fn persist(&mut self) -> Option<Ticket> {
         let (ticket, write) = self.under_way.pop_front()?;
         self.disk.write(write);

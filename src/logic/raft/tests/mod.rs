@@ -1,4 +1,5 @@
-//! Tests of the whole machine: a network of members driven by chance, transcripts, the paper's claims.
+//! Tests of the whole Raft state machine: randomized cluster simulations, scripted transcripts and
+//! the paper's claims.
 
 mod beats;
 mod codec;

@@ -1,4 +1,4 @@
-//! A network of members in virtual time, and what is known of the whole to check them against.
+//! A simulated Raft cluster in virtual time, with a global oracle for safety checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ enum Event {
         to: NodeId,
         message: Message,
     },
-    /// The disk of this life of a member does its oldest write.
+    /// The disk completes its oldest write, unless the member has restarted since.
     Disk {
         at: NodeId,
         life: u64,
@@ -30,16 +30,16 @@ enum Event {
     },
 }
 
-/// What is known of the whole, to check against.
+/// The oracle: global history to check the members against.
 #[derive(Debug, Default)]
 pub(super) struct Truth {
     pub(super) leaders: BTreeMap<u64, NodeId>,
     pub(super) committed: BTreeMap<u64, Entry>,
-    /// State after an index.
+    /// The state hash after each index.
     states: BTreeMap<u64, u64>,
-    /// Term before, and payload, of what was ever durable or sent.
+    /// Previous term and payload of every entry ever persisted or sent.
     entries: BTreeMap<(u64, u64), (u64, Payload)>,
-    /// Who asked, and what was committed then.
+    /// Each pending read's member, and the commit index when it started.
     reads: BTreeMap<RequestId, (NodeId, u64)>,
     pub(super) reads_ready: u64,
     pub(super) stuck: u64,
@@ -55,9 +55,9 @@ pub(super) struct Net {
     pub(super) truth: Truth,
     cut_off: BTreeSet<NodeId>,
     pub(super) faults: bool,
-    /// What a write takes; `None`: it differs.
+    /// Write latency in microseconds; `None` means random.
     pub(super) disk: Option<u64>,
-    /// Says what happens; for a seed that failed.
+    /// Prints a trace, for replaying a failed seed.
     loud: bool,
 }
 
@@ -116,7 +116,7 @@ impl Net {
         if member.raft.take().is_none() {
             return;
         }
-        // Some of what was on its way has reached the disk.
+        // Some pending writes reach the disk.
         for _ in 0..writes {
             member.persist();
         }
@@ -135,7 +135,7 @@ impl Net {
         }
     }
 
-    /// What a member did.
+    /// Handles a member's outputs.
     fn take(&mut self, at: NodeId, out: Vec<Output>) {
         for output in out {
             self.say(|| format!("  {} -> {}", at.0.0, show::output(&output)));
@@ -198,7 +198,8 @@ impl Net {
         }
     }
 
-    /// Log matching (paper 5.3): what has the same index and term is the same, and so is its past.
+    /// Log matching (paper 5.3): entries with the same index and term are identical, as are their
+    /// predecessors.
     fn note(&mut self, mut previous: u64, entries: &[Entry]) {
         for entry in entries {
             let new = (previous, entry.payload.clone());
@@ -361,9 +362,9 @@ impl Net {
         }
     }
 
-    /// The end of a log is lost while its member is down: of one at a time, since what two of three
-    /// have acknowledged is gone when both lose it, and not the entry that names the members, since
-    /// who takes itself for the only voter is not in doubt.
+    /// Truncates a stopped member's log. Only one member at a time, since an entry acknowledged by
+    /// two of three is gone if both lose it. Membership entries are spared, since a member that
+    /// sees itself as the sole voter ignores truncation.
     fn lose_tail(&mut self, at: NodeId) {
         let is_whole = self.members.values().all(|it| it.disk.cut.is_none());
         let count = self.rng.below(4);
@@ -379,7 +380,7 @@ impl Net {
         }
     }
 
-    /// What happens next; false when nothing does before `until`.
+    /// Runs the next event. Returns false if there is none before `until`.
     pub(super) fn next(&mut self, until: Time) -> bool {
         let due = |it: &Member| it.raft.as_ref().and_then(|raft| raft.deadline());
         let tick = self.members.values().filter_map(|it| Some((due(it)?, it.id))).min();
@@ -434,7 +435,7 @@ impl Net {
         self.now = self.now.max(until);
     }
 
-    /// All goes well from now on: a leader is found, and all its members get all of it.
+    /// Stops all faults, then checks that a leader is elected and all members catch up.
     pub(super) fn heal(&mut self) {
         self.faults = false;
         self.cut_off.clear();
@@ -446,7 +447,8 @@ impl Net {
         self.run(Span::from_secs(4));
         let leaders = self.leaders();
         if leaders.is_empty() && self.members.values().any(|it| it.disk.cut.is_some()) {
-            // Its vote is needed and cannot be given: that takes a person.
+            // The truncated member's vote is needed but cannot count, so an operator must
+            // intervene.
             self.truth.stuck += 1;
             return;
         }

@@ -1,5 +1,5 @@
-//! One test for each claim of the paper (Ongaro and Ousterhout 2014) and of the thesis (Ongaro
-//! 2014) that this machine makes its own, named by its section.
+//! One test per claim that this implementation takes from the Raft paper (Ongaro and Ousterhout 2014)
+//! and thesis (Ongaro 2014), named by section.
 
 use super::lab::Lab;
 use super::member::id;
@@ -19,7 +19,7 @@ pub(super) fn led(more: &[&str]) -> Lab {
     lab
 }
 
-/// Members 1, 2 and 3 with these logs behind entry 1.
+/// Members 1, 2 and 3 with these logs after entry 1.
 fn with_logs(logs: [&str; 3]) -> Lab {
     let mut lab = Lab::after(&["members 1 2 3", "stop 1", "stop 2", "stop 3"]);
     for (number, log) in (1..).zip(logs) {
@@ -54,7 +54,7 @@ fn paper_5_2_one_vote_in_a_term_also_after_a_restart() {
 }
 
 #[test]
-fn paper_5_2_a_vote_leaves_only_when_it_is_durable() {
+fn paper_5_2_vote_is_sent_only_when_durable() {
     let mut lab = led(&["advance 900", "say 2 3 7 vote 9/9"]);
     assert!(!lab.text.contains("granted"));
     lab.run("persist 2");
@@ -94,7 +94,7 @@ fn paper_5_2_a_candidate_follows_a_leader_of_its_term() {
 #[test]
 fn paper_5_2_a_split_vote_ends_with_an_election_in_a_later_term() {
     let mut lab = with_logs(["", "", ""]);
-    // Both are to campaign at once; the third one's vote would decide.
+    // Both campaign at once, so the third member's vote would decide.
     for member in [1, 2] {
         lab.run(&format!("say {member} 3 1 heartbeat 1"));
         lab.run(&format!("say {member} 3 1 timeout"));
@@ -114,14 +114,14 @@ fn paper_5_2_a_split_vote_ends_with_an_election_in_a_later_term() {
 #[test]
 fn paper_5_3_a_leader_appends_only() {
     let mut lab = led(&["propose 1 a", "settle"]);
-    // Nobody else leads in its term: whoever says so lies, and changes nothing.
+    // A message from a second leader in the same term is bogus and is ignored.
     lab.run("say 1 2 2 append 2/2 3/2 4/2");
     lab.run("persist");
     assert_eq!((lab.log(1).as_str(), lab.leaders()), ("1/1 2/2 3/2", vec![1]));
 }
 
 #[test]
-fn paper_5_2_timeouts_differ_and_are_drawn_anew() {
+fn paper_5_2_election_timeouts_are_randomized() {
     let mut lab = Lab::after(&["members 1 2 3"]);
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..20 {
@@ -154,7 +154,7 @@ fn paper_5_3_an_entry_is_committed_once_a_majority_has_it_durable() {
 }
 
 #[test]
-fn paper_5_3_an_acknowledgement_leaves_only_when_the_entries_are_durable() {
+fn paper_5_3_entries_are_acknowledged_only_when_durable() {
     let mut lab = led(&["propose 1 a", "deliver"]);
     assert!(!lab.text.contains("append ok"));
     lab.run("persist 2");
@@ -162,7 +162,7 @@ fn paper_5_3_an_acknowledgement_leaves_only_when_the_entries_are_durable() {
 }
 
 #[test]
-fn paper_5_3_a_follower_refuses_what_does_not_follow() {
+fn paper_5_3_follower_rejects_an_append_with_a_gap() {
     let mut lab = led(&["say 2 1 2 append 3/2 4/2"]);
     assert!(lab.text.contains("append rejected 3"));
     assert_eq!(lab.log(2), "1/1 2/2");
@@ -170,7 +170,7 @@ fn paper_5_3_a_follower_refuses_what_does_not_follow() {
 
 #[test]
 fn paper_5_3_figure_7_every_follower_ends_with_the_leaders_log() {
-    // The leader's, and the six followers' of figure 7, behind entry 1.
+    // The logs of figure 7's leader and six followers, after entry 1.
     let leader = "2/1 3/1 4/4 5/4 6/5 7/5 8/6 9/6 10/6";
     let followers = [
         "2/1 3/1 4/4 5/4 6/5 7/5 8/6 9/6",
@@ -203,7 +203,7 @@ fn paper_5_3_figure_7_every_follower_ends_with_the_leaders_log() {
 }
 
 #[test]
-fn paper_5_3_an_append_that_comes_late_cuts_nothing() {
+fn paper_5_3_stale_append_does_not_truncate() {
     let mut lab = led(&["propose 1 a", "propose 1 b", "settle"]);
     lab.run("say 2 1 2 append 2/2 3/2");
     assert_eq!(lab.log(2), "1/1 2/2 3/2 4/2");
@@ -240,14 +240,14 @@ fn paper_5_4_2_figure_8_an_old_terms_entry_is_not_committed_by_counting() {
 }
 
 #[test]
-fn paper_5_5_what_is_repeated_changes_nothing() {
+fn paper_5_5_duplicate_messages_are_idempotent() {
     let mut lab = led(&["propose 1 a", "repeat 1>2", "repeat 1>3", "settle"]);
     assert_eq!((lab.log(2), lab.log(3)), ("1/1 2/2 3/2".into(), "1/1 2/2 3/2".into()));
     assert_eq!(lab.raft(1).commit(), 3);
 }
 
 #[test]
-fn a_follower_whose_disk_stands_still_takes_only_so_much() {
+fn follower_with_stalled_disk_bounds_its_backlog() {
     let mut lab = led(&[]);
     let now = lab.now;
     for index in 3..60 {
@@ -264,15 +264,15 @@ fn a_follower_whose_disk_stands_still_takes_only_so_much() {
 }
 
 #[test]
-fn a_demoted_member_is_not_told_to_have_caught_up() {
+fn demoted_member_is_not_reported_as_caught_up() {
     let mut lab = led(&["demote 1 3"]);
     lab.run("settle");
     assert!(!lab.text.contains("caught up"), "nobody asked for its vote back: {}", lab.text);
 }
 
 #[test]
-fn a_candidate_asks_with_the_durable_end_of_its_log() {
-    // It may crash and ask again in the same term: an old grant must still hold.
+fn candidate_campaigns_with_its_last_durable_index() {
+    // It may crash and campaign again in the same term, so an earlier grant must remain valid.
     let mut lab = led(&["propose 1 a", "deliver", "lose", "advance 900", "tick 2"]);
     assert_eq!(lab.raft(2).last_index(), 3);
     assert!(lab.text.contains("2 to 3: t3 pre-vote last 2/2"), "{}", lab.text);
@@ -356,7 +356,7 @@ fn thesis_4_2_3_a_removed_member_disturbs_nobody() {
 }
 
 #[test]
-fn thesis_6_2_a_leader_that_nobody_answers_steps_down() {
+fn thesis_6_2_leader_without_quorum_steps_down() {
     let lab = led(&["advance 799", "tick 1"]);
     assert_eq!(lab.leaders(), [1]);
     let lab = led(&["advance 900", "tick 1"]);
@@ -374,7 +374,7 @@ fn thesis_9_6_a_pre_vote_changes_no_term() {
 }
 
 #[test]
-fn who_grants_puts_its_own_campaign_off() {
+fn granting_a_vote_delays_own_campaign() {
     for request in ["deliver 3>2", "say 2 3 9 vote 9/9"] {
         let mut lab = led(&["advance 900", "tick 3", request]);
         let wait = lab.raft(2).deadline().expect("a follower waits").0 - lab_now(&lab);
@@ -406,7 +406,7 @@ fn nothing_is_written_while_nothing_changes() {
 }
 
 #[test]
-fn what_is_proposed_together_is_one_write() {
+fn proposals_are_batched_into_one_write() {
     let mut lab = led(&[]);
     let now = lab.now;
     let mut out = Vec::new();

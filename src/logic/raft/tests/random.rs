@@ -1,5 +1,5 @@
-//! A network of members driven by chance: loss, duplicates, reordering, crashes at any point of a
-//! write, lost tails, refused writes, changes of the members, snapshots, hand-overs.
+//! Randomized cluster simulation with message loss, duplication and reordering, crashes during
+//! writes, truncated logs, failed writes, membership changes, snapshots and leadership transfers.
 
 use super::member::id;
 use super::net::{NODES, Net, Truth};
@@ -22,7 +22,7 @@ fn run(seed: u64, loud: bool) -> [u64; 4] {
 }
 
 #[test]
-fn chance_breaks_nothing() {
+fn random_faults_preserve_safety() {
     let mut sum = [0; 4];
     for seed in seeds() {
         let done = std::panic::catch_unwind(|| run(seed, false));
@@ -34,19 +34,20 @@ fn chance_breaks_nothing() {
     }
     let [reads, entries, leaders, stuck] = sum;
     println!("{reads} reads, {entries} entries, {leaders} leaders, {stuck} stuck");
-    // The runs are about something.
+    // Check that the runs did meaningful work.
     assert!(reads > 800 && entries > 5_000 && leaders > 400, "{sum:?}");
     assert!(stuck * 100 < reads, "a member in doubt seldom matters: {sum:?}");
 }
 
-/// More of them by hand, as the compiler finds them: `RAFT_SEED_START` and `RAFT_SEEDS`.
+/// To run other seeds, set `RAFT_SEED_START` and `RAFT_SEEDS` at compile time.
 fn seeds() -> std::ops::Range<u64> {
     let number = |text: Option<&str>| text.and_then(|text| text.parse().ok());
     let start = number(option_env!("RAFT_SEED_START")).unwrap_or(0);
     start..start + number(option_env!("RAFT_SEEDS")).unwrap_or(200)
 }
 
-/// From the leader's death to the next committed entry, with links of 1 ms and such a disk.
+/// Measures the time from a leader crash to the next commit, with 1 ms links and several disk
+/// latencies.
 #[test]
 #[ignore = "a measurement: 300 elections of three members for each disk"]
 fn election_times() {

@@ -1,6 +1,6 @@
-//! Conversations: each file under `tests/data/logic/raft` is a script of [`Lab`]'s commands and what
-//! the members put out. A line that begins with `> ` is a command; `UPDATE_EXPECT=1` writes the
-//! lines behind it anew.
+//! Scripted tests: each file under `tests/data/logic/raft` holds [`Lab`] commands and the members'
+//! expected output. Lines starting with `> ` are commands; `UPDATE_EXPECT=1` regenerates the
+//! output.
 
 use std::fmt::Write as _;
 

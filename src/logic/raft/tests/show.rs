@@ -1,9 +1,9 @@
-//! Inputs and outputs as one short line each.
+//! Formats Raft inputs and outputs as one short line each.
 
 use crate::base::id::NodeId;
 use crate::logic::raft::io::{Body, Entry, Input, Members, Message, Output, Payload, Write};
 
-/// A member's number, as tests give them.
+/// A member's number as used in tests.
 pub(super) fn name(id: NodeId) -> String {
     id.0.0.to_string()
 }

@@ -1,11 +1,11 @@
-//! A leader whose disk stands still while the others go on.
+//! Tests of backlog limits when the leader's disk or a follower stalls.
 
 use super::lab::Lab;
 use super::member::id;
 use crate::logic::raft::io::Body;
 
 #[test]
-fn a_leader_takes_no_more_than_may_wait_for_its_disk() {
+fn leader_with_stalled_disk_bounds_its_backlog() {
     let mut lab = Lab::after(&["members 1 2 3", "tick 1", "settle"]);
     let propose = |lab: &mut Lab| {
         lab.text.clear();
@@ -21,7 +21,7 @@ fn a_leader_takes_no_more_than_may_wait_for_its_disk() {
 }
 
 #[test]
-fn a_follower_that_does_not_answer_costs_a_limit_and_no_more() {
+fn bytes_in_flight_to_an_unresponsive_follower_are_bounded() {
     let mut lab = Lab::after(&["members 1 2 3", "tick 1", "settle"]);
     for _ in 0..50 {
         for command in ["bytes 1 100000", "persist 1", "deliver 1>2", "persist 2", "deliver 2>1"] {
@@ -34,6 +34,6 @@ fn a_follower_that_does_not_answer_costs_a_limit_and_no_more() {
         Body::Append { entries, .. } => entries.len() * 100_000,
         _ => 0,
     });
-    // A mebibyte is the limit here, and the entry that goes beyond.
+    // The 1 MiB limit, plus the entry that crosses it.
     assert_eq!(bytes.sum::<usize>(), 1_100_000);
 }
