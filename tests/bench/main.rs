@@ -1,5 +1,5 @@
-//! Benchmarks of what decides, with no machine around it. Each prints what it measured and fails
-//! beyond its budget; none runs by itself: see the scripts beside this file.
+//! Benchmarks of the pure logic, without I/O. Each prints its results and fails if it exceeds its
+//! budget. They are ignored by default; run them with the scripts in this directory.
 
 #![allow(
     clippy::unwrap_used,

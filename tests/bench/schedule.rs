@@ -1,4 +1,4 @@
-//! From a service's object to its tasks with nodes and addresses, on 1,000 nodes.
+//! Measures creating, scheduling and addressing a service's tasks on 1,000 nodes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -115,7 +115,7 @@ impl Lab {
         self.write(vec![Change::Put(Object::Service(Box::new(service)))]);
     }
 
-    /// One look at each service; how many changes it made.
+    /// Reconciles each service once. Returns the number of changes.
     fn look(&mut self) -> usize {
         let mut count = 0;
         let services: Vec<ServiceId> = self.store.services().map(|it| it.id).collect();
@@ -144,7 +144,7 @@ impl Lab {
     }
 }
 
-/// Places all tasks, then looks once more at the cluster in which nothing changes.
+/// Schedules all tasks, then times a second reconcile that changes nothing.
 fn measure(name: &str, services: u64, placement: &Placement) -> (u64, u64) {
     let mut lab = Lab::new();
     for id in 1..=services {
@@ -161,7 +161,7 @@ fn measure(name: &str, services: u64, placement: &Placement) -> (u64, u64) {
     lab.spread()
 }
 
-/// A leader of this cluster that hears from its nodes, and has nothing to do: how long that takes it.
+/// Measures the cost of a node heartbeat on an idle leader.
 #[test]
 #[ignore = "a benchmark: tests/bench/schedule.sh"]
 fn nothing_changes() {
@@ -192,7 +192,7 @@ fn nothing_changes() {
     let mut manager = Manager::new(config, recovered, now).unwrap();
     let mut waiting = vec![Input::Tick];
     let health = |id| Input::Health { node: NodeId::new(id), state: NodeState::Ready };
-    // Until it leads and nothing more follows from anything.
+    // Step until the manager is leader and idle.
     for round in 0..100u64 {
         now = Now { mono: Time(round * 100_000), wall: Wall(1) };
         waiting.push(Input::Tick);

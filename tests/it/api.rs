@@ -1,7 +1,8 @@
-//! The Engine API: the front against rude clients, and Docker's own client against the whole.
+//! Tests the Engine API: the HTTP server against misbehaving clients, and the whole API with the
+//! Docker CLI.
 //!
-//! Behind the API is the real manager machine with a worker that pretends ([`twin`]), so nothing
-//! here needs root or a container runtime; but [`real`] runs against a real node.
+//! The backend is the real manager state machine with a fake worker ([`twin`]), so no root or
+//! container runtime is needed. Only [`real`] runs against a real node.
 
 mod docker;
 mod front;
@@ -20,7 +21,7 @@ use skep::api::{Config, Running, start};
 
 use twin::Twin;
 
-/// An API on sockets of its own; everything is gone when it is dropped.
+/// An API server on temporary sockets, removed on drop.
 pub(crate) struct Server {
     running: Option<Running>,
     folder: PathBuf,
@@ -51,7 +52,7 @@ impl Drop for Server {
     }
 }
 
-/// Limits that a test can wait for.
+/// Limits with short timeouts.
 fn short() -> Limits {
     Limits {
         head_time: Duration::from_millis(400),

@@ -1,4 +1,5 @@
-//! Managers that lock themselves: what runs goes on, and nothing else does, until the key is there.
+//! Tests autolock: a locked manager keeps its tasks running and does nothing else until it is
+//! unlocked.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -42,7 +43,7 @@ fn containers(node: &Node, service: &str) -> Vec<(String, String)> {
 const VAULT: &str = "node/vault";
 
 #[test]
-fn a_locked_manager_runs_its_tasks_and_is_unlocked_by_its_key_alone() {
+fn locked_manager_keeps_tasks_and_requires_its_key() {
     let mut node = Node::start();
     let said = node.ok(&["init", "--advertise-addr", "127.0.0.1", "--autolock"]);
     let key = key_in(&said);
@@ -82,7 +83,7 @@ fn a_locked_manager_runs_its_tasks_and_is_unlocked_by_its_key_alone() {
     node.ok(&["service", "create", "-d", "--name", "more", "skep/hello"]);
     node.wait_running("more", 1);
 
-    // Another key; the first one opens nothing any more.
+    // After a rotation the old key no longer works.
     let said = node.ok(&["unlock-key", "--rotate"]);
     assert!(said.starts_with("Successfully rotated manager unlock key."), "{said}");
     let next = key_in(&said);
@@ -113,7 +114,7 @@ fn a_locked_manager_runs_its_tasks_and_is_unlocked_by_its_key_alone() {
 }
 
 #[test]
-fn each_of_three_managers_locks_itself_and_one_that_was_away_hears_of_the_next_key() {
+fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
     let key = key_in(&cluster.nodes[0].ok(&["update", "--autolock=true"]));
     for node in &cluster.nodes {
@@ -164,7 +165,7 @@ fn each_of_three_managers_locks_itself_and_one_that_was_away_hears_of_the_next_k
     after.sort();
     assert_eq!(after, before, "no container was touched");
 
-    // A worker needs no key, and neither does one that was a manager.
+    // Workers, including demoted managers, need no key.
     let id = cluster.id(2);
     cluster.nodes[0].ok(&["node", "demote", &id]);
     let third = &cluster.nodes[2];
@@ -176,7 +177,7 @@ fn each_of_three_managers_locks_itself_and_one_that_was_away_hears_of_the_next_k
 }
 
 #[test]
-fn a_locked_manager_leads_to_the_tasks_of_others_however_often_it_starts() {
+fn locked_manager_routes_to_remote_tasks_across_restarts() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let first = &cluster.nodes[0];
     first.ok(&["update", "--autolock=true"]);
@@ -189,7 +190,7 @@ fn a_locked_manager_leads_to_the_tasks_of_others_however_often_it_starts() {
         cluster.nodes[0].stop_daemon();
         cluster.nodes[0].start_daemon();
         assert_eq!(state(&cluster.nodes[0]), "locked");
-        // By then the proxy has a table of this run.
+        // By then the proxy has a route table from this daemon run.
         let until = Instant::now() + Duration::from_secs(2);
         while Instant::now() < until {
             assert!(cluster.nodes[0].get("127.0.0.1:8080").is_some(), "start {start}");
@@ -199,7 +200,7 @@ fn a_locked_manager_leads_to_the_tasks_of_others_however_often_it_starts() {
 }
 
 #[test]
-fn who_becomes_a_manager_of_a_swarm_that_is_locked_locks_itself_and_no_worker_does() {
+fn promoted_manager_locks_but_workers_do_not() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let (key, id) = (key_in(&cluster.nodes[0].ok(&["update", "--autolock=true"])), cluster.id(1));
     assert!(!cluster.nodes[1].data_root().join(VAULT).exists());

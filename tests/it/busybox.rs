@@ -1,4 +1,4 @@
-//! Images for tests as docker-archives: of any files, and of a static busybox.
+//! Builds test images as docker-archives, from arbitrary files or a static busybox.
 
 use std::fs;
 use std::path::Path;

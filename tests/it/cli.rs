@@ -1,6 +1,6 @@
-//! The command line as a process, against a daemon of canned answers: outputs, requests, exit codes.
+//! Tests the CLI's output, requests and exit codes against a mock daemon.
 //!
-//! In [`docker`] it and Docker's client are on one real node.
+//! [`docker`] compares it with the Docker CLI on a real node.
 
 mod diagnostics;
 mod docker;
@@ -31,7 +31,7 @@ fn check(args: &[&str], expected: &Expect) {
 }
 
 #[test]
-fn bad_command_lines_are_told_as_docker_tells_them() {
+fn usage_errors_match_docker() {
     check(
         &["service", "create", "--bogus-flag", "--name", "x", "web:1"],
         &expect![[r#"
@@ -80,7 +80,7 @@ fn bad_command_lines_are_told_as_docker_tells_them() {
 }
 
 #[test]
-fn refusals_behind_the_flags_exit_with_1() {
+fn errors_after_flag_parsing_exit_with_1() {
     check(
         &["service", "lss"],
         &expect![[r#"
@@ -114,7 +114,7 @@ fn refusals_behind_the_flags_exit_with_1() {
 }
 
 #[test]
-fn no_daemon_is_told_with_what_to_do() {
+fn missing_daemon_error_has_a_hint() {
     check(
         &["-H", "unix:///nonexistent/skep.sock", "service", "ls"],
         &expect![[r#"
@@ -133,7 +133,7 @@ fn no_daemon_is_told_with_what_to_do() {
 }
 
 #[test]
-fn answers_that_lie_are_errors() {
+fn malformed_responses_are_errors() {
     for (bytes, expected) in [
         (&b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n[]"[..], "unexpected end of file"),
         (b"what?\r\n\r\n", "cannot be read: invalid HTTP version"),
@@ -190,7 +190,7 @@ fn init_and_leave() {
 }
 
 #[test]
-fn a_node_that_others_change_meanwhile_is_tried_again_and_not_for_ever() {
+fn node_update_conflict_has_bounded_retries() {
     let id = "v5bmodh5enjrv3f2iucyvo5u4";
     let spec = json!({"Role": "worker", "Availability": "active"});
     let mock = Mock::start(vec![
@@ -208,9 +208,9 @@ fn a_node_that_others_change_meanwhile_is_tried_again_and_not_for_ever() {
     );
 }
 
-/// Managers write the progress of its update while somebody scales it.
+/// Managers write update progress to the service while a user scales it.
 #[test]
-fn a_service_that_is_written_meanwhile_is_scaled_all_the_same() {
+fn scale_retries_on_a_version_conflict() {
     let service = json!({"ID": "s1", "Version": {"Index": 7}, "Spec": {
         "Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}});
     let mock = Mock::start(vec![
@@ -225,9 +225,9 @@ fn a_service_that_is_written_meanwhile_is_scaled_all_the_same() {
     assert_eq!(tries, 10);
 }
 
-/// A second rollback takes the first back, and a registry that does not answer is told of once.
+/// A second rollback would undo the first, and an unreachable registry must be reported only once.
 #[test]
-fn a_rollback_is_made_once_and_an_image_looked_up_once() {
+fn rollback_and_image_lookup_are_not_repeated() {
     let service = json!({"ID": "s1", "Version": {"Index": 7}, "Spec": {
         "Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}});
     let mock = Mock::start(vec![
@@ -244,7 +244,7 @@ fn a_rollback_is_made_once_and_an_image_looked_up_once() {
 }
 
 #[test]
-fn a_node_that_has_the_role_is_told_by_its_id() {
+fn unchanged_role_message_names_the_node_id() {
     let id = "v5bmodh5enjrv3f2iucyvo5u4";
     let spec = json!({"Role": "manager", "Availability": "active"});
     let mock = Mock::start(vec![("GET /v1.51/nodes/pi", ok(json!({"ID": id, "Spec": spec})))]);
@@ -350,7 +350,8 @@ fn an_archive_is_streamed_from_stdin() {
         mock.run(&["image", "load", "-i", "/nope.tar"]),
         "[stderr] open /nope.tar: no such file or directory\n[rc=1]\n"
     );
-    // What cannot be read is told at once: the daemon would wait for the rest of it.
+    // A read error is reported immediately, because the daemon would wait for the rest of the
+    // archive.
     assert_eq!(
         mock.run(&["image", "load", "-i", "/etc"]),
         "[stderr] read /etc: is a directory\n[rc=1]\n"
@@ -400,7 +401,7 @@ fn images_and_volumes() {
 }
 
 #[test]
-fn faces_that_nobody_starts_by_hand_have_a_usage() {
+fn internal_subcommands_have_usage_text() {
     for face in ["hello", "shim", "proxy"] {
         let text = shown(&skep(&[face, "--help"]).output().unwrap());
         assert!(text.starts_with("Usage: ") && text.contains(face), "{text}");
@@ -440,7 +441,7 @@ fn init_checks_its_addresses_before_it_starts_a_daemon() {
 }
 
 #[test]
-fn init_asks_the_daemon_of_its_exec_root() {
+fn init_uses_the_daemon_of_its_exec_root() {
     let mock = Mock::start(vec![
         ("/_ping", Answer::Json(200, "OK".to_owned())),
         ("POST /v1.51/swarm/init", ok(json!("v5bmodh5enjrv3f2iucyvo5u4"))),

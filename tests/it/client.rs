@@ -1,4 +1,4 @@
-//! Docker's own client as a process, for the tests that let it speak with a daemon of ours.
+//! Runs the Docker CLI against a skep daemon.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -19,7 +19,7 @@ pub(crate) fn all() -> Vec<PathBuf> {
     found
 }
 
-/// One client that speaks with one daemon.
+/// A Docker CLI bound to one daemon.
 #[derive(Debug)]
 pub(crate) struct Docker {
     pub(crate) client: PathBuf,
@@ -67,7 +67,7 @@ impl Docker {
         said.err
     }
 
-    /// A command that goes on until it is ended; its standard output is to be read.
+    /// Spawns a long-running command with piped stdout.
     pub(crate) fn begin(&self, arguments: &[&str]) -> Child {
         let mut command = self.command(arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("docker")

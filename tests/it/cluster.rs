@@ -1,4 +1,4 @@
-//! Several machines: three daemons in three network namespaces on one bridge.
+//! Multi-node tests, with daemons in separate network namespaces on one bridge.
 
 mod chapter;
 mod faults;
@@ -30,7 +30,7 @@ mod still;
 mod unread;
 mod volumes;
 
-/// Machines whose networks are joined. The bridge goes with them.
+/// Hosts connected by a bridge, which is removed with them.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     bridge: String,
@@ -42,7 +42,7 @@ impl Cluster {
         Self::of((0..count).map(|_| Node::start()).collect())
     }
 
-    /// The same with machines that are there.
+    /// Connects existing hosts.
     pub(crate) fn of(nodes: Vec<Node>) -> Self {
         let bridge = format!("{}b", nodes[0].netns);
         let ip = |words: &[&str]| must(Command::new("ip").args(words));
@@ -54,7 +54,7 @@ impl Cluster {
         cluster
     }
 
-    /// Gives a machine its link; one whose power was cut has none.
+    /// Creates a host's interface. A power cut removes it.
     fn plug(&self, n: usize) {
         let ip = |words: &[&str]| must(Command::new("ip").args(words));
         let (ns, bridge) = (self.nodes[n].netns.as_str(), self.bridge.as_str());
@@ -78,7 +78,7 @@ impl Cluster {
         self.plug(n);
     }
 
-    /// The first makes a swarm, the others join it as `roles` says.
+    /// Initializes a swarm on the first host and joins the others with the given `roles`.
     pub(crate) fn swarm(roles: &[&str]) -> Self {
         let cluster = Self::new(roles.len() + 1);
         let first = &cluster.nodes[0];
@@ -97,7 +97,7 @@ impl Cluster {
         cluster
     }
 
-    /// Cuts a machine's link, or joins it again.
+    /// Sets a host's interface down or up.
     pub(crate) fn link(&self, n: usize, state: &str) {
         let port = format!("p{n}");
         must(Command::new("ip").args(["-n", &self.bridge, "link", "set", &port, state]));
@@ -117,7 +117,7 @@ impl Cluster {
         self.nodes[n].api("/info")["Swarm"]["NodeID"].as_str().unwrap_or_default().to_owned()
     }
 
-    /// Waits until a machine shows another one in a state; how long that took.
+    /// Waits until one node reports another in `state`. Returns the elapsed time.
     pub(crate) fn wait_state(&self, seen_by: usize, of: usize, state: &str) -> Duration {
         let begun = Instant::now();
         let wanted = (address(of), state.to_owned());
@@ -159,7 +159,7 @@ pub(crate) fn address(n: usize) -> String {
     format!("10.9.0.{}", n + 1)
 }
 
-/// The nodes that tasks run on, without those that are told to stop.
+/// The nodes that run the service's tasks, excluding tasks that are being stopped.
 fn homes(node: &Node, service: &str) -> Vec<String> {
     let tasks = node.tasks(service, "running").into_iter();
     let wanted = tasks.filter(|task| task["DesiredState"] == "running");
@@ -196,10 +196,10 @@ fn a_service_spreads_over_three_nodes_and_leaves_one_that_is_cut_off() {
 }
 
 #[test]
-fn three_managers_go_on_without_their_leader_and_any_of_them_takes_a_write() {
+fn managers_survive_leader_loss_and_all_accept_writes() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
     let create = ["service", "create", "--detach", "--name", "web", "skep/hello"];
-    // A follower passes it on.
+    // A follower forwards the request.
     cluster.nodes[2].ok(&create);
     cluster.nodes[0].wait_running("web", 1);
     cluster.nodes[0].kill_daemon();
@@ -211,7 +211,7 @@ fn three_managers_go_on_without_their_leader_and_any_of_them_takes_a_write() {
     cluster.nodes[0].start_daemon();
     cluster.wait_state(0, 0, "ready");
 
-    // A leader that is stopped in order hands over, and the node is not held for down.
+    // On a graceful stop the leader transfers leadership, and its node is not marked down.
     let leader = (0..3).find(|n| {
         let nodes = cluster.nodes[1].api("/nodes");
         let nodes = nodes.as_array().cloned().unwrap_or_default();
@@ -260,7 +260,7 @@ fn a_node_becomes_a_manager_and_a_worker_again() {
 }
 
 #[test]
-fn a_join_that_cannot_be_says_why_and_leaves_nothing() {
+fn failed_join_reports_the_reason_and_leaves_no_state() {
     let cluster = Cluster::new(2);
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     first.ok(&["init", "--advertise-addr", &address(0)]);
@@ -302,10 +302,10 @@ fn nodes_whose_addresses_change_are_found_again() {
         ["service", "create", "--detach", "--name", "web", "--mode", "global", "skep/hello"];
     cluster.nodes[0].ok(&create);
     cluster.nodes[0].wait_running("web", 3);
-    // A worker tells its new address itself.
+    // A worker reports its new address itself.
     cluster.move_to(1, "10.9.0.2", "10.9.0.102");
     cluster.wait_ready_at(0, "10.9.0.102");
-    // The one manager: the workers know of no other place to look than what gossip says.
+    // When the only manager moves, workers can find it only through gossip.
     cluster.move_to(0, "10.9.0.1", "10.9.0.101");
     for at in ["10.9.0.101", "10.9.0.102", "10.9.0.3"] {
         cluster.wait_ready_at(0, at);
@@ -313,8 +313,8 @@ fn nodes_whose_addresses_change_are_found_again() {
     let manager =
         cluster.nodes[0].ok(&["node", "inspect", "--format", "{{.ManagerStatus.Addr}}", "self"]);
     assert_eq!(manager, "10.9.0.101:2377");
-    // Also one that was off while the manager moved, and has moved itself: it knows where another
-    // node was heard.
+    // This also works for a node that was off during the move and has moved itself, because it
+    // persisted another node's address.
     let file = cluster.nodes[2].data_root().join("node/gossip");
     cluster.nodes[2].wait("where the other worker is", || {
         let kept = std::fs::read(&file).ok()?;
@@ -332,7 +332,7 @@ fn nodes_whose_addresses_change_are_found_again() {
 }
 
 #[test]
-fn a_manager_among_several_moves_and_who_leads_does_not_matter() {
+fn leader_or_follower_can_change_address() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     for n in 0..3 {
         let (from, to) = (address(n), format!("10.9.0.10{}", n + 1));
@@ -351,10 +351,10 @@ fn a_manager_among_several_moves_and_who_leads_does_not_matter() {
 }
 
 #[test]
-fn a_node_that_others_hear_is_not_down_although_its_leader_does_not() {
+fn node_reachable_only_by_peers_is_not_marked_down() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let [first, ..] = &cluster.nodes[..] else { panic!("three nodes") };
-    // Both workers have kept two addresses: gossip has gone all ways.
+    // Gossip has converged once both workers have persisted two addresses.
     for node in &cluster.nodes[1..] {
         let file = node.data_root().join("node/gossip");
         node.wait("two addresses", || {
@@ -377,7 +377,7 @@ fn a_node_that_others_hear_is_not_down_although_its_leader_does_not() {
 }
 
 #[test]
-fn a_host_whose_firewall_hides_the_port_for_calls_is_not_down_with_its_daemon() {
+fn firewalled_host_is_not_marked_down_when_its_daemon_stops() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let rules = "add table inet cut
         add chain inet cut in { type filter hook input priority -10; }
@@ -405,9 +405,9 @@ fn a_node_that_leaves_is_down_at_once() {
 }
 
 #[test]
-fn a_daemon_that_joins_can_be_stopped() {
+fn daemon_can_be_stopped_during_a_join() {
     let mut cluster = Cluster::new(1);
-    // It takes connections and says nothing.
+    // A listener that accepts connections and never responds.
     let netns =
         std::fs::File::open(format!("/run/netns/{}", cluster.nodes[0].netns)).expect("netns");
     let listen = std::thread::spawn(move || {

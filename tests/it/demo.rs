@@ -1,4 +1,4 @@
-//! `skep demo`, whole: it walks to its end, leaves what it says, and nothing when it is cleaned.
+//! Tests `skep demo` end to end, including cleanup.
 
 use std::path::Path;
 use std::process::Command;
@@ -27,7 +27,7 @@ impl Drop for Cleaned {
 }
 
 #[test]
-fn the_demo_walks_to_its_end_and_is_removed() {
+fn demo_completes_and_cleans_up() {
     let name = format!("skdt{}", std::process::id());
     let cleaned = Cleaned(name.clone());
     let (done, said, error) = demo(&name, false);

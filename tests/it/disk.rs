@@ -1,4 +1,4 @@
-//! Durable state on the machine's own file system: what an append keeps, what opening proves.
+//! Tests the write-ahead log and state files on the host's file system.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,7 +13,7 @@ use skep::host::disk::{LogKey, Wal, ledger};
 use skep::model::cluster::FEATURE_LEVEL;
 use skep::model::wire::{Entry, HardState, Kind, LogRecord};
 
-/// A folder that goes with the test.
+/// A temporary directory, removed on drop.
 struct TempDir(PathBuf);
 
 impl TempDir {
@@ -43,7 +43,7 @@ fn entry(index: u64, term: u64) -> LogRecord {
 }
 
 #[test]
-fn a_log_comes_back_over_restarts_snapshots_and_compaction() {
+fn log_survives_restarts_snapshots_and_compaction() {
     let dir = TempDir::new();
     let key = LogKey::new([3; 32]);
     let mut entries = Vec::new();
@@ -72,7 +72,7 @@ fn a_log_comes_back_over_restarts_snapshots_and_compaction() {
 }
 
 #[test]
-fn a_release_goes_on_with_what_a_newer_one_wrote_until_the_cluster_is_of_that() {
+fn downgrade_works_until_the_feature_level_is_raised() {
     let dir = TempDir::new();
     let key = LogKey::new([3; 32]);
     let newer = FEATURE_LEVEL + 1;
@@ -81,7 +81,8 @@ fn a_release_goes_on_with_what_a_newer_one_wrote_until_the_cluster_is_of_that() 
     wal.save_snapshot(1, 1, b"store").unwrap();
     let (mut wal, found) = Wal::open(&dir.0, &key).unwrap();
     assert_eq!(found.entries, [entry_of(2, 1)]);
-    // A snapshot alone is enough: the one before it would be another state.
+    // A snapshot alone is enough, because falling back to the previous one would give a different
+    // state.
     wal.set_feature_level(newer);
     wal.save_snapshot(2, 1, b"newer store").unwrap();
     refused(&dir, &key, "snapshot-");
@@ -99,7 +100,7 @@ fn refused(dir: &TempDir, key: &LogKey, file: &str) {
 }
 
 #[test]
-fn a_state_file_with_any_byte_flipped_or_missing_is_never_believed() {
+fn corrupt_or_truncated_state_file_is_rejected() {
     let dir = TempDir::new();
     let path = dir.0.join("state");
     ledger::write_keeping_previous(&path, Kind::NODE, 1, "old").unwrap();

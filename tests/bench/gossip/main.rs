@@ -1,4 +1,4 @@
-//! What gossip costs and how fast it is: members as processes of their own on loopback addresses.
+//! Measures gossip overhead and latency, with each member in its own process on a loopback address.
 //! `tests/bench/gossip.sh` runs it: `gossip run FOLDER ROUNDS SECONDS COUNT…`.
 
 #![allow(
@@ -24,9 +24,9 @@ use skep::base::rng::Rng;
 use skep::host::clock::Clock;
 use skep::host::gossip::{Config, Counter, Gossip, Key, Keys};
 
-/// Anything takes less, or the benchmark fails.
+/// Timeout for each step of the benchmark.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Bytes of the heads of UDP and IP.
+/// Size of the UDP and IP headers, in bytes.
 const HEADS: f64 = 28.0;
 
 fn main() {
@@ -60,7 +60,7 @@ fn name(host: u8) -> String {
     (0..25).map(digit).collect()
 }
 
-/// One member, which tells what it sees and does what it reads.
+/// Runs one member. It reads commands from stdin and reports to stdout.
 fn member(folder: &Path, host: u8) {
     let clock = Clock::new();
     let config = Config {
@@ -96,7 +96,7 @@ fn member(folder: &Path, host: u8) {
     }
 }
 
-/// Tells each change of who is alive.
+/// Prints the live members after each membership change.
 fn tell(gossip: &Gossip) {
     let changes = gossip.changes();
     while changes.recv_blocking().is_ok() {
@@ -118,7 +118,7 @@ struct Cluster {
     members: BTreeMap<u8, (Child, ChildStdin)>,
     lines: Receiver<(u8, String)>,
     sender: Sender<(u8, String)>,
-    /// Who is alive to whom, and with what value.
+    /// For each member, the peers it considers alive and their values.
     seen: BTreeMap<u8, BTreeMap<String, String>>,
 }
 
@@ -151,7 +151,7 @@ impl Cluster {
         writeln!(self.members.get_mut(&host).unwrap().1, "{line}").unwrap();
     }
 
-    /// Reads what members see until `done`, and gives how long that took.
+    /// Reads member reports until `done` holds. Returns the elapsed seconds.
     fn wait(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> f64 {
         let start = Instant::now();
         while !done(self) {
@@ -166,7 +166,7 @@ impl Cluster {
         start.elapsed().as_secs_f64()
     }
 
-    /// What a member answers.
+    /// Sends a command to a member and parses the numbers in its response.
     fn ask(&mut self, host: u8, line: &str, answer: &str) -> Vec<f64> {
         self.tell(host, line);
         loop {
@@ -223,7 +223,7 @@ fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
         cluster.start(host);
     }
     let converged = cluster.wait("all see all", |it| it.all_see(|_, seen| seen.len() == others));
-    // At rest, before anyone has died: the dead are spoken of for a while.
+    // Measure idle cost before killing a member, because dead members are gossiped for a while.
     let measured: Vec<u8> = (1..count).collect();
     let snapshot = |cluster: &mut Cluster| -> Vec<(f64, f64, f64, f64)> {
         let one = |host: &u8| {

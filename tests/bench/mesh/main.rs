@@ -1,8 +1,8 @@
-//! Joins two proxies that run already, as the daemons of two nodes would: a cluster of its own, a
-//! certificate for each, and a port on the first whose one task is on the second.
+//! Connects two running proxies as the daemons of two nodes would. Creates a cluster CA, a
+//! certificate for each proxy, and a port on the first whose only task is on the second.
 //!
-//! `mesh ROOT_A ADDRESS_A ROOT_B ADDRESS_B PORT TASK`; the roots hold the proxies' control sockets.
-//! `mesh --peers ROOT` tells what a proxy counted of the other one.
+//! Usage: `mesh ROOT_A ADDRESS_A ROOT_B ADDRESS_B PORT TASK`; the roots hold the proxies' control
+//! sockets. `mesh --peers ROOT` prints a proxy's peer counters.
 
 use std::error::Error;
 use std::io::Write as _;
@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["--peers", root] => {
-            // Asked without a word about routes: those that it has stay.
+            // Send only the query, so that the proxy keeps its routes.
             let until = Deadline::after(Duration::from_secs(5));
             let channel = Channel::connect(&PathBuf::from(root).join(SOCKET_NAME))?;
             channel.send(&Message::PeersQuery, until)?;

@@ -1,4 +1,4 @@
-//! Three members of one kind as processes, and what the kernel tells of them.
+//! Runs a three-member skep or etcd cluster as processes and reads their resource usage.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -14,21 +14,21 @@ pub(crate) const MEMBERS: usize = 3;
 /// How long a cluster may take until it has a leader and all its members.
 const START_WAIT: Duration = Duration::from_secs(60);
 
-/// Processes of three members; they are killed with it.
+/// Three member processes, killed on drop.
 pub(crate) struct Cluster {
     is_etcd: bool,
     processes: Vec<Child>,
     clients: Vec<SocketAddr>,
 }
 
-/// What three processes have cost so far.
+/// Cumulative resource usage of the three processes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cost {
     /// Time on a processor, in hundredths of a second.
     pub(crate) ticks: u64,
     /// Bytes that went to the disk (`write_bytes` of `/proc/PID/io`), whole pages.
     pub(crate) disk_bytes: u64,
-    /// Of the log; of etcd not known.
+    /// Bytes written to the Raft log. Not available for etcd.
     pub(crate) log_bytes: u64,
     pub(crate) syncs: u64,
 }
@@ -57,8 +57,7 @@ fn spawn(command: &mut Command, said: &Path) -> Child {
 }
 
 impl Cluster {
-    /// Three members of skep: the first makes the cluster, the others become members as a user
-    /// would have it.
+    /// Starts three skep members. The first bootstraps the cluster and the others are added to it.
     pub(crate) fn skep(dir: &Path) -> Result<Self, String> {
         let (clients, peers) = (ports(MEMBERS), ports(MEMBERS));
         let all: Vec<String> = peers.iter().map(ToString::to_string).collect();
@@ -88,7 +87,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Three members of etcd with its own settings.
+    /// Starts three etcd members with default settings.
     pub(crate) fn etcd(program: &str, dir: &Path) -> Result<Self, String> {
         let (clients, peers) = (ports(MEMBERS), ports(MEMBERS));
         let all: Vec<String> =
@@ -115,7 +114,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Whoever leads now: the load goes there.
+    /// Waits for a leader and returns its client address.
     pub(crate) fn leader(&self) -> Result<SocketAddr, String> {
         let end = Instant::now() + START_WAIT;
         loop {
@@ -145,7 +144,7 @@ impl Cluster {
         for (process, at) in self.processes.iter().zip(&self.clients) {
             let stat = proc_file(process, "stat")?;
             let after = stat.rsplit(')').next().unwrap_or_default();
-            // Fields 14 and 15; the first behind the name is the third.
+            // Fields 14 and 15; the first field after the process name is field 3.
             cost.ticks += after.split_whitespace().skip(11).take(2).map(number).sum::<u64>();
             cost.disk_bytes += value(&proc_file(process, "io")?, "write_bytes:");
             if !self.is_etcd {

@@ -1,5 +1,5 @@
-//! What no such system can go below on this machine: fdatasync of a small append on as many disks as
-//! must have it, and one round trip between two processes' sockets.
+//! Measures the lower bound on commit latency on this machine: concurrent fdatasync of a small
+//! append, and one TCP round trip.
 
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
@@ -20,7 +20,7 @@ pub(crate) struct Floor {
     pub(crate) alone: u32,
     /// The later of two at the same time: leader and follower.
     pub(crate) two: u32,
-    /// The second of three at the same time: what a majority of three members here waits for.
+    /// The second of three concurrent syncs, which a quorum of three members waits for.
     pub(crate) three: u32,
     pub(crate) round_trip: u32,
 }
@@ -40,8 +40,7 @@ pub(crate) fn median(mut all: Vec<u32>) -> u32 {
     all[all.len() / 2]
 }
 
-/// Appends to `files` files begun at the same time: the median of when the one at `place` (by time)
-/// was durable.
+/// Appends to `files` files concurrently. Returns the median latency of the sync with rank `place`.
 fn syncs(dir: &Path, files: usize, count: usize, place: usize) -> u32 {
     let barrier = Barrier::new(files);
     let one = |number: usize| {

@@ -1,5 +1,5 @@
-//! As much of gRPC over HTTP/2 (RFC 9113, 7541) as puts in a closed loop need: one stream at a time,
-//! header fields as literals, nothing of what is answered is read but whether there is a message.
+//! Minimal gRPC client over HTTP/2 (RFC 9113, 7541) for closed-loop puts. It uses one stream at a
+//! time and literal header fields, and only checks that a response contains a message.
 
 /// Types of frames.
 const DATA: u8 = 0;
@@ -16,18 +16,18 @@ const END_HEADERS: u8 = 4;
 
 const HEAD_BYTES: usize = 9;
 
-/// Of gRPC, before each message: not compressed (1), length (4).
+/// The gRPC message prefix: compression flag (1 byte) and length (4 bytes).
 const PREFIX_BYTES: usize = 5;
 
-/// What a connection knows.
+/// Per-connection state.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     puts: u32,
-    /// The answer's message was there.
+    /// Whether the response contained a message.
     has_message: bool,
 }
 
-/// The first bytes of a connection; the window for answers is opened once and for all.
+/// The connection preface. Opens the receive window to its maximum.
 pub(crate) fn hello() -> Vec<u8> {
     let mut out = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     frame(&mut out, SETTINGS, 0, 0, &[]);
@@ -43,7 +43,7 @@ fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
-/// A field with a name of the static table, as a literal that is not kept.
+/// Appends a literal header field without indexing.
 fn field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.extend_from_slice(name);
     out.push(u8::try_from(value.len()).unwrap());
@@ -84,8 +84,8 @@ impl State {
         frame(out, DATA, END_STREAM, stream, &data);
     }
 
-    /// Goes through whole frames: how many bytes they took, and whether the put is done. What is to
-    /// be said at once goes to `out`.
+    /// Parses complete frames. Returns the bytes consumed and whether the put is done. Appends
+    /// acknowledgements to `out`.
     pub(crate) fn hear(
         &mut self,
         input: &[u8],

@@ -1,4 +1,4 @@
-//! As much of HTTP/1.1 as etcd's JSON gateway needs, on a connection that is kept.
+//! Minimal keep-alive HTTP/1.1 client for etcd's JSON gateway.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -26,13 +26,12 @@ fn post(out: &mut Vec<u8>, path: &str, body: &str) {
     out.extend_from_slice(body.as_bytes());
 }
 
-/// A put.
 pub(crate) fn put(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let body = format!(r#"{{"key":"{}","value":"{}"}}"#, base64(key), base64(value));
     post(out, "/v3/kv/put", &body);
 }
 
-/// Where the answer's body is, if all of it is there.
+/// The range of the response body, if it is complete.
 fn body(input: &[u8]) -> Result<Option<std::ops::Range<usize>>, String> {
     let mut headers = [httparse::EMPTY_HEADER; 32];
     let mut answer = httparse::Response::new(&mut headers);
@@ -50,7 +49,7 @@ fn body(input: &[u8]) -> Result<Option<std::ops::Range<usize>>, String> {
     Ok((until <= input.len()).then_some(from..until))
 }
 
-/// How many bytes an answer took, and whether one was there.
+/// Returns the bytes consumed and whether a complete response was received.
 pub(crate) fn hear(input: &[u8]) -> Result<(usize, bool), String> {
     Ok(body(input)?.map_or((0, false), |range| (range.end, true)))
 }

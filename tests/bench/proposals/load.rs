@@ -1,6 +1,5 @@
-//! The load: clients in a closed loop, each on a connection of its own and with a key of its own that
-//! it overwrites with 256 bytes. One thread serves all of them, whoever is measured, so that what the
-//! load costs is the same for all.
+//! Closed-loop load generator. Each client has its own connection and overwrites its own key with
+//! 256 bytes. One thread drives all clients, so the overhead is the same for skep and etcd.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,10 +12,10 @@ use super::{grpc, json, wire};
 /// Bytes of a value.
 pub(crate) const VALUE_BYTES: usize = 256;
 
-/// No answer for this long: the run is void.
+/// Response timeout, after which the run fails.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// How a client talks.
+/// The client protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Way {
     /// To a member of skep: [`wire`].
@@ -27,15 +26,14 @@ pub(crate) enum Way {
     Json,
 }
 
-/// What a run brought.
+/// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) seconds: f64,
-    /// Of each put, in microseconds, ascending.
+    /// Latency of each put, in microseconds, ascending.
     pub(crate) micros: Vec<u32>,
 }
 
-/// One of the clients.
 pub(crate) struct Client {
     stream: TcpStream,
     key: Vec<u8>,
@@ -46,7 +44,7 @@ pub(crate) struct Client {
     since: Instant,
 }
 
-/// Puts for so long, counted after the first tenth of it.
+/// Measures puts for `span`, after a warm-up of a tenth of that.
 pub(crate) fn run(way: Way, to: SocketAddr, count: usize, span: Duration) -> Result<Load, String> {
     let text = |error: &dyn std::fmt::Display| format!("{way:?} at {to}: {error}");
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC).map_err(|e| text(&e))?;
@@ -110,7 +108,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Asks for the next put. What is asked is far shorter than what a socket takes at once.
+    /// Sends the next put. The request is much smaller than the socket buffer.
     fn put(&mut self, way: Way, now: Instant) -> std::io::Result<()> {
         self.since = now;
         self.output.clear();
@@ -127,7 +125,7 @@ impl Client {
         self.stream.write_all(&self.output)
     }
 
-    /// Reads what is there; true when the put is answered.
+    /// Reads available data. Returns true once the response is complete.
     fn hear(&mut self, way: Way) -> Result<bool, String> {
         let mut buffer = [0; 4096];
         match self.stream.read(&mut buffer) {

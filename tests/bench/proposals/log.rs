@@ -1,7 +1,7 @@
-//! The log's thread of a member: as `daemon::log_thread`, with a descriptor in place of the brain's
-//! channel. Whatever is queued when it comes round is one write and one fdatasync.
+//! A member's log thread. Like `daemon::log_thread`, but notifies the event loop through an
+//! eventfd. All queued writes are batched into one write and one fdatasync.
 //!
-//! Not here: a disk that refuses. That ends the benchmark.
+//! Disk errors are not handled and abort the benchmark.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +14,7 @@ use skep::logic::raft::codec;
 use skep::logic::raft::io::{Snapshot, Ticket, Write};
 use skep::model::wire::LogRecord;
 
-/// What the loop wants of the log.
+/// A request from the event loop to the log thread.
 pub(crate) enum Wanted {
     /// Make these durable, in order.
     Batch(Vec<(Ticket, Write)>),
@@ -30,11 +30,11 @@ pub(crate) struct Told {
     pub(crate) figures: WalFigures,
 }
 
-/// The loop's end of the thread.
+/// The event loop's handle to the log thread.
 pub(crate) struct LogThread {
     queue: Sender<Wanted>,
     told: Arc<Mutex<Told>>,
-    /// Readable when something was told.
+    /// Readable when the thread has reported progress.
     pub(crate) bell: Arc<EventFd>,
 }
 
@@ -53,7 +53,7 @@ impl LogThread {
         self.queue.send(wanted).unwrap();
     }
 
-    /// What is new; the figures stay.
+    /// Takes the progress since the last call. The counters are not reset.
     pub(crate) fn told(&self) -> Told {
         let mut told = lock(&self.told);
         let figures = told.figures;

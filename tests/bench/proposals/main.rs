@@ -1,10 +1,9 @@
-//! Durable proposals per second, beside etcd: three members of each on this machine, data folders on
-//! the same disk, real sockets and real fdatasync. See `proposals.sh` beside this folder.
+//! Compares durable proposals per second with etcd. Runs three members of each on this machine, on
+//! the same disk, with real sockets and fdatasync. See `tests/bench/proposals.sh`.
 //!
-//! A member here is the product's manager and log (`logic::manager`, `host::disk`) in a loop as the
-//! daemon's. What is not in it yet: TLS between members (it comes with their RPC), and the HTTP API in
-//! front. etcd is plain as well (`http://`), and is spoken to in gRPC, as its own clients do, and through
-//! its JSON gateway.
+//! A member runs the production manager and log (`logic::manager`, `host::disk`) in an event loop
+//! like the daemon's, without TLS or the HTTP API. etcd also runs without TLS, and is measured
+//! through both gRPC and its JSON gateway.
 
 #![allow(
     clippy::disallowed_methods,
@@ -32,10 +31,10 @@ use std::time::Duration;
 use self::cluster::{Cluster, Cost, MEMBERS};
 use self::load::{Load, Way};
 
-/// Times that the floor is measured.
+/// Number of samples for the latency lower bound.
 const FLOOR_COUNT: usize = 500;
 
-/// A run that fails (a leader that lost its place on a busy machine) is done again this often.
+/// Maximum retries of a failed run, for example after a leader change on a busy machine.
 const TRIES_MAX: usize = 3;
 
 /// Kernel ticks in a second (`getconf CLK_TCK`), the same on every Linux.
@@ -43,10 +42,10 @@ const TICKS: f64 = 100.0;
 
 const USAGE: &str = "usage: proposals run DIR ETCD|- ROUNDS SECONDS IDLE_SECONDS CLIENTS…\n       proposals member ID DIR CLIENTS PEER…";
 
-/// What is measured.
+/// Benchmark parameters.
 struct Plan {
     dir: PathBuf,
-    /// `-`: without.
+    /// Path of the etcd binary, or `-` to skip etcd.
     etcd: String,
     rounds: usize,
     span: Duration,
@@ -150,7 +149,7 @@ fn run(cluster: &Cluster, way: Way, count: usize, span: Duration) -> Result<Run,
     if micros.is_empty() {
         return Err(format!("{way:?}: not one put in {seconds} s"));
     }
-    // The cost is that of the first tenth, too.
+    // The cost includes the warm-up.
     let all = puts * 1.1;
     let at = |part: usize| micros[(micros.len() * part / 100).min(micros.len() - 1)];
     let Cost { ticks, disk_bytes, log_bytes, syncs } = cost;
@@ -176,7 +175,7 @@ fn median(runs: &[Run], of: impl Fn(&Run) -> f64) -> f64 {
     all[all.len() / 2]
 }
 
-/// Medians over the rounds, and how ours compare.
+/// Prints the medians over all rounds and compares skep with etcd.
 fn report(runs: &BTreeMap<(usize, Way), Vec<Run>>, floors: &[floor::Floor]) {
     let floor = |of: fn(&floor::Floor) -> u32| floor::median(floors.iter().map(of).collect());
     let (two, trip) = (floor(|it| it.two), floor(|it| it.round_trip));

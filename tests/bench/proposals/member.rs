@@ -1,8 +1,8 @@
-//! One member: the product's manager and log, wired as `daemon::brain` wires them (one loop, one
-//! thread for the log), with plain TCP in place of the RPC between managers.
+//! One member: the production manager and log, wired as in the daemon (one event loop, one log
+//! thread), with plain TCP instead of the manager RPC.
 //!
-//! A turn of the loop: what is readable becomes inputs, each is a step, then messages leave, writes
-//! go to the log's thread as one batch, answers leave.
+//! Each iteration reads inputs, steps the manager, sends messages, passes writes to the log thread
+//! as one batch, and sends responses.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
@@ -34,7 +34,7 @@ const SNAPSHOT_AFTER_BYTES: u64 = 4 << 20;
 /// Bytes before the payload of a message between members: its last four are the length.
 const HEAD_BYTES: usize = 8;
 
-/// Bytes that wait for a slow peer; above it messages are lost, as they may be.
+/// Send buffer limit per peer. Messages beyond it are dropped, which Raft tolerates.
 const UNSENT_BYTES_MAX: usize = 16 << 20;
 
 /// How long the members wait for each other at the start.
@@ -47,21 +47,21 @@ const PEERS: u64 = 1;
 const CLIENTS: u64 = 2;
 const FIRST: u64 = 3;
 
-/// What a member is told on its command line.
+/// Command-line options of a member.
 pub(crate) struct Options {
     /// 1, 2, …
     pub(crate) id: u128,
-    /// Makes the cluster.
+    /// Whether this member bootstraps the cluster.
     pub(crate) founds: bool,
     pub(crate) dir: PathBuf,
-    /// Where clients come to.
+    /// Listen address for clients.
     pub(crate) clients: SocketAddr,
     /// All members, this one included, by id.
     pub(crate) peers: Vec<SocketAddr>,
 }
 
 enum Who {
-    /// Has not said yet which member it is.
+    /// A peer that has not sent its id yet.
     Stranger,
     Peer(NodeId),
     Client,
@@ -81,7 +81,7 @@ struct Member {
     epoll: Epoll,
     links: BTreeMap<u64, Link>,
     next_link: u64,
-    /// The ways to the others.
+    /// The token of the outgoing connection to each peer.
     ways: BTreeMap<NodeId, u64>,
     requests: Rng,
     waiting: BTreeMap<RequestId, u64>,
@@ -207,7 +207,7 @@ impl Member {
         self.perform(outputs);
     }
 
-    /// Whole milliseconds, upwards; none while nothing is due.
+    /// The epoll timeout, rounded up to milliseconds. Infinite if there is no deadline.
     fn timeout(&self) -> EpollTimeout {
         if !self.inputs.is_empty() {
             return EpollTimeout::ZERO;
@@ -297,7 +297,7 @@ impl Member {
         Figures { leads, voters, commit: raft.commit(), bytes, syncs, appends }
     }
 
-    /// Messages first, then the log: their way is the longer one.
+    /// Sends messages before writing the log, because replication takes longer.
     fn perform(&mut self, outputs: Vec<Output>) {
         let mut touched = Vec::new();
         let mut answers = Vec::new();
@@ -371,7 +371,7 @@ fn message(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(..HEAD_BYTES + length)
 }
 
-/// What a client asks for; `None`: the figures.
+/// Decodes a client request. `None` is a request for statistics.
 fn command(body: &[u8]) -> Option<Command> {
     let (what, rest) = body.split_first().unwrap();
     match *what {

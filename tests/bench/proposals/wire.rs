@@ -1,26 +1,27 @@
-//! How the load talks to a member: frames of a length (4 bytes, little endian) and a body.
+//! Protocol between the load generator and a member. A frame is a length (4 bytes, little endian)
+//! and a body.
 //!
-//! This stands in for the manager's own RPC, which is not there yet: no TLS, no HTTP.
+//! It stands in for the manager's RPC, without TLS or HTTP.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// What is asked, first byte of a body.
+/// Request type: the first byte of a body.
 pub(crate) const SET: u8 = 1;
 pub(crate) const ADD: u8 = 2;
 pub(crate) const FIGURES: u8 = 3;
 
-/// First byte of an answer.
+/// Response status: the first byte of a body.
 pub(crate) const OK: u8 = 0;
 pub(crate) const REFUSED: u8 = 1;
 
 /// Longest body.
 const BODY_BYTES_MAX: usize = 4 << 10;
 
-/// What a member tells of itself.
+/// Statistics reported by a member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
-    /// 1 when it leads and decides.
+    /// 1 if the member is the active leader.
     pub(crate) leads: u64,
     pub(crate) voters: u64,
     pub(crate) commit: u64,
@@ -62,7 +63,7 @@ pub(crate) fn take(bytes: &[u8]) -> Option<(&[u8], usize)> {
     Some((rest.get(..length)?, 4 + length))
 }
 
-/// One question and its answer, on a connection that waits.
+/// Sends one request and blocks until the response arrives.
 pub(crate) fn ask(stream: &mut TcpStream, first: u8, rest: &[u8]) -> Result<Vec<u8>, String> {
     let mut frame = Vec::new();
     put(&mut frame, first, rest);

@@ -1,12 +1,11 @@
-//! Docker's own client against our socket: the one that `DOCKER_CLIENT` names (Debian's), and the
-//! one on the path, whichever are there; at least one must be.
+//! Tests the API with the Docker CLI. Uses the client named by `DOCKER_CLIENT` (Debian's) and the
+//! one on `PATH`; at least one must exist.
 
 use super::Server;
 use super::twin::Twin;
 use crate::client::{Docker, all, row};
 use skep::api::front::Limits;
 
-/// A client that speaks with a server.
 fn docker(client: std::path::PathBuf, server: &Server) -> Docker {
     Docker::new(client, &server.socket, &server.folder)
 }
@@ -66,7 +65,7 @@ fn nodes() {
 }
 
 #[test]
-fn a_service_from_its_creation_to_its_end() {
+fn service_lifecycle() {
     each(|docker, _| {
         let image = "registry.invalid/web:1";
         let common = ["service", "create", "--no-resolve-image", "-d"];
@@ -125,13 +124,13 @@ fn the_attached_client_sees_convergence() {
     });
 }
 
-/// The arguments of a create that does not wait.
+/// Arguments for a detached `service create`.
 pub(super) fn created<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
     [&["service", "create", "--no-resolve-image", "-d", "--name"], arguments].concat()
 }
 
 #[test]
-fn refusals_in_dockers_words() {
+fn validation_errors_match_docker() {
     each(|docker, _| {
         docker.ok(&created(&["web", "-p", "8082:80", "x/web:1"]));
         for (arguments, wanted) in [
@@ -188,7 +187,7 @@ fn refusals_in_dockers_words() {
 }
 
 #[test]
-fn nobody_is_warned_of_health_checks() {
+fn health_check_options_cause_no_warning() {
     each(|docker, _| {
         let output = docker.run(&created(&["web", "--health-cmd", "true", "x/web:1"]));
         assert_eq!(output.err, "");
@@ -203,7 +202,7 @@ fn nobody_is_warned_of_health_checks() {
 }
 
 #[test]
-fn outside_a_swarm_docker_says_so() {
+fn commands_outside_a_swarm_return_docker_errors() {
     for client in all() {
         let server = Server::with(Limits::default(), Twin::alone);
         let docker = docker(client, &server);

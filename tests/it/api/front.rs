@@ -1,5 +1,5 @@
-//! Clients that are slow, broken, greedy or hostile must get an answer or be cut off, and must not
-//! stall the others.
+//! Tests that slow, broken or abusive HTTP clients get a response or are disconnected, and do not
+//! stall other clients.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::Shutdown;
@@ -12,7 +12,7 @@ use super::twin::Twin;
 use super::{Server, short};
 use crate::effort::time_budget;
 
-/// Longer than anything here may take.
+/// Timeout for every operation in these tests.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 impl Server {
@@ -54,7 +54,7 @@ fn until_closed(stream: &mut UnixStream) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// Reads one answer with a `Content-Length` and leaves what follows.
+/// Reads exactly one response with a `Content-Length`.
 fn one_answer(stream: &mut UnixStream) -> String {
     let mut text = Vec::new();
     let mut byte = [0];
@@ -74,7 +74,7 @@ pub(super) fn status(answer: &str) -> &str {
 }
 
 #[test]
-fn pings_tell_what_this_is() {
+fn ping_returns_server_headers() {
     let server = Server::new();
     let answer = server.raw(b"HEAD /_ping HTTP/1.1\r\nConnection: close\r\n\r\n");
     for header in [
@@ -118,7 +118,7 @@ fn versions_outside_the_range_are_refused() {
 }
 
 #[test]
-fn requests_follow_each_other_on_one_connection() {
+fn keep_alive_and_pipelining() {
     let server = Server::new();
     let mut stream = server.connect();
     for _ in 0..5 {
@@ -137,7 +137,7 @@ fn requests_follow_each_other_on_one_connection() {
 }
 
 #[test]
-fn chunked_bodies_and_those_announced_first() {
+fn chunked_bodies_and_expect_continue() {
     let server = Server::new();
     let chunked = b"POST /volumes/create HTTP/1.1\r\nContent-Type: application/json\r\n\
         Transfer-Encoding: chunked\r\n\r\n6\r\n{\"Name\r\n5;a=b\r\n\":\"me\r\n5\r\ndia\"}\r\n0\r\n\
@@ -155,7 +155,7 @@ fn chunked_bodies_and_those_announced_first() {
     stream.write_all(b"{\"Name\":\"media\"}").unwrap();
     assert!(one_answer(&mut stream).contains("\"Name\":\"media\""));
 
-    // Who does not want the body does not ask for it.
+    // The server sends no `100 Continue` if it does not need the body.
     let answer = server.raw(
         b"POST /nope HTTP/1.1\r\nContent-Length: 99\r\nExpect: 100-continue\r\n\
           Connection: close\r\n\r\n",
@@ -164,7 +164,7 @@ fn chunked_bodies_and_those_announced_first() {
 }
 
 #[test]
-fn what_is_no_request_is_answered_and_cut_off() {
+fn malformed_request_gets_an_error_and_is_closed() {
     let server = Server::new();
     for (bytes, wanted) in [
         (&b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"[..], "400"),
@@ -192,7 +192,7 @@ fn what_is_no_request_is_answered_and_cut_off() {
 }
 
 #[test]
-fn heads_and_bodies_have_a_limit() {
+fn header_and_body_sizes_are_limited() {
     let server = Server::new();
     let mut head = b"GET /_ping HTTP/1.1\r\n".to_vec();
     head.extend(format!("X: {}\r\n\r\n", "y".repeat(100_000)).bytes());
@@ -206,7 +206,7 @@ fn heads_and_bodies_have_a_limit() {
     let answer = server.raw(announced);
     assert_eq!(status(&answer), "413", "{answer}");
 
-    // Without a length only the bytes themselves tell.
+    // The limit also applies to a body without a `Content-Length`.
     let mut stream = server.connect();
     let head = "POST /services/create HTTP/1.1\r\nContent-Type: application/json\r\n\
         Transfer-Encoding: chunked\r\n\r\n";
@@ -222,7 +222,7 @@ fn heads_and_bodies_have_a_limit() {
 }
 
 #[test]
-fn json_that_is_not_gets_dockers_words() {
+fn invalid_json_errors_match_docker() {
     let server = Server::new();
     let post = |kind: &str, body: &str| {
         server.raw(
@@ -250,7 +250,7 @@ fn json_that_is_not_gets_dockers_words() {
 }
 
 #[test]
-fn slow_clients_are_timed_out_and_stall_nobody() {
+fn slow_clients_time_out_without_blocking_others() {
     let server = Server::with(short(), Twin::new);
     let mut slow_head = server.connect();
     let mut slow_body = server.connect();
@@ -267,7 +267,7 @@ fn slow_clients_are_timed_out_and_stall_nobody() {
 }
 
 #[test]
-fn a_head_that_trickles_gets_no_more_time() {
+fn trickled_headers_do_not_extend_the_timeout() {
     let server = Server::with(short(), Twin::new);
     let mut stream = server.connect();
     let begun = Instant::now();
@@ -291,7 +291,7 @@ fn a_head_that_trickles_gets_no_more_time() {
 }
 
 #[test]
-fn half_closed_clients_get_their_answer_and_vanished_ones_are_forgotten() {
+fn half_closed_clients_are_served_and_closed_ones_released() {
     let server = Server::new();
     let mut stream = server.connect();
     stream.write_all(b"GET /v1.41/info HTTP/1.1\r\n\r\n").unwrap();
@@ -312,8 +312,8 @@ fn half_closed_clients_get_their_answer_and_vanished_ones_are_forgotten() {
 }
 
 #[test]
-fn too_many_connections_are_turned_away_until_some_are_silent_for_long() {
-    // All of them are there before the first has been silent for that long.
+fn excess_connections_are_rejected_until_idle_ones_are_evicted() {
+    // Long enough that all clients connect before the first can be evicted.
     let limits = Limits { evict_after: Duration::from_secs(5), ..Limits::default() };
     let server = Server::with(limits, Twin::new);
     let mut streams: Vec<_> = (0..200).map(|_| server.connect()).collect();
@@ -326,11 +326,11 @@ fn too_many_connections_are_turned_away_until_some_are_silent_for_long() {
         refused += 1;
     }
     assert_eq!((streams.len(), refused), (64, 136));
-    // Those that stay silent make room.
+    // Idle connections are evicted.
     let begun = Instant::now();
     loop {
         let mut stream = server.connect();
-        // Turned away, it may be closed before this is written.
+        // A rejected connection may be closed before this write.
         let written = stream.write_all(b"GET /_ping HTTP/1.1\r\nConnection: close\r\n\r\n");
         if status(&until_closed(&mut stream)) == "200" && written.is_ok() {
             break;
@@ -362,7 +362,7 @@ fn many_clients_at_once_are_all_served() {
 }
 
 #[test]
-fn a_followed_log_arrives_as_it_is_written_and_ends_with_its_client() {
+fn followed_log_streams_until_the_client_disconnects() {
     let log = [Some((false, "one\n")), None, Some((false, "two\n"))];
     let server = Server::with(Limits::default(), |folder| Twin::new(folder).writing(&log));
     let body = "{\"Name\":\"web\",\"TaskTemplate\":{\"ContainerSpec\":{\"Image\":\"x\"}}}";
@@ -375,7 +375,7 @@ fn a_followed_log_arrives_as_it_is_written_and_ends_with_its_client() {
         .as_bytes(),
     );
     assert_eq!(status(&answer), "201", "{answer}");
-    // More followers than there may be connections: each makes room when its client goes.
+    // Open more followers than the connection limit. Each disconnect must free a slot.
     let begun = Instant::now();
     let mut served = 0;
     while served < 100 {
@@ -388,7 +388,7 @@ fn a_followed_log_arrives_as_it_is_written_and_ends_with_its_client() {
 }
 
 #[test]
-fn a_volume_is_not_left_by_a_path_in_it() {
+fn volume_subpath_cannot_escape_the_volume() {
     let server = Server::new();
     for (subpath, wanted) in [("a/../..", "400"), ("/etc", "400"), ("a/..b", "201")] {
         let body = format!(
@@ -406,7 +406,7 @@ fn a_volume_is_not_left_by_a_path_in_it() {
 }
 
 #[test]
-fn followers_leave_room_for_others() {
+fn stream_limit_leaves_capacity_for_other_requests() {
     let log = [Some((false, "one\n")), None, Some((false, "two\n"))];
     let server = Server::with(Limits::default(), |folder| Twin::new(folder).writing(&log));
     let body = "{\"Name\":\"web\",\"TaskTemplate\":{\"ContainerSpec\":{\"Image\":\"x\"}}}";
@@ -427,10 +427,10 @@ fn followers_leave_room_for_others() {
     drop(followers);
 }
 
-/// A client that follows and has got what there is; none where the server is full.
+/// Follows the log and reads the existing lines. Returns `None` if the server is at capacity.
 fn followed(server: &Server) -> Option<UnixStream> {
     let mut stream = server.connect();
-    // Turned away, it may be closed before this is written.
+    // A rejected connection may be closed before this write.
     stream.write_all(b"GET /services/web/logs?stdout=1&follow=1 HTTP/1.1\r\n\r\n").ok()?;
     let mut text = Vec::new();
     let mut piece = [0; 1024];

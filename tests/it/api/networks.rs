@@ -1,4 +1,4 @@
-//! Networks by Docker's own client.
+//! Tests the network API with the Docker CLI.
 
 use super::docker::{created, each};
 use crate::client::row;
@@ -6,7 +6,7 @@ use crate::client::row;
 const VIPS: &str = "{{range .Endpoint.VirtualIPs}}{{.Addr}} {{end}}";
 
 #[test]
-fn a_network_from_its_creation_to_its_end() {
+fn network_lifecycle() {
     each(|docker, _| {
         let create = ["network", "create", "-d", "overlay"];
         let flags = ["--attachable", "--label", "a=b", "--opt", "encrypted", "front"];
@@ -59,7 +59,7 @@ fn a_network_from_its_creation_to_its_end() {
 }
 
 #[test]
-fn what_cannot_be_a_network_is_told() {
+fn invalid_networks_are_rejected() {
     each(|docker, _| {
         docker.ok(&["network", "create", "-d", "overlay", "--subnet", "10.99.0.0/24", "one"]);
         for (arguments, wanted) in [
@@ -83,7 +83,7 @@ fn what_cannot_be_a_network_is_told() {
 }
 
 #[test]
-fn a_port_that_is_taken_is_told_with_its_owner() {
+fn port_conflict_error_names_the_owner() {
     each(|docker, _| {
         let id = docker.ok(&created(&["web", "-p", "80:80", "x/web:1"])).trim().to_owned();
         for port in ["80:8080", "79-81:79-81", "target=80,published=80,mode=host"] {

@@ -1,4 +1,4 @@
-//! Debian's docker client against a real node: containers run, ports answer, logs are read.
+//! Tests Debian's Docker CLI against a real node, with real containers, ports and logs.
 
 use std::io::{BufRead, BufReader};
 
@@ -9,14 +9,14 @@ use crate::node::Node;
 
 const MACHINE: &str = "{{.Description.Hostname}}";
 
-/// A node in a swarm of its own, and the client for it.
+/// Starts a single-node swarm and returns it with a client.
 fn start() -> (Node, Docker) {
     let node = Node::swarm();
     let docker = Docker::on(&node);
     (node, docker)
 }
 
-/// Creates a service of the packed image and waits until the client says that it is stable.
+/// Creates a service from the bundled image and waits for it to converge.
 fn create(docker: &Docker, arguments: &[&str]) -> String {
     let common = ["service", "create", "--no-resolve-image", "--update-monitor", "300ms"];
     docker.ok(&[&common[..], arguments, &["skep/hello"]].concat())
@@ -90,7 +90,7 @@ fn a_real_node_is_listed_and_inspected() {
     ] {
         assert!(pretty.contains(&wanted), "{wanted:?} is missing in\n{pretty}");
     }
-    // The same drivers by both ways to ask.
+    // `info` and `node inspect` list the same drivers.
     let networks = docker.ok(&["network", "ls", "--format", "{{.Name}} {{.Driver}} {{.Scope}}"]);
     let known = [
         "bridge bridge local",
@@ -110,7 +110,7 @@ fn a_real_node_is_listed_and_inspected() {
 }
 
 #[test]
-fn a_service_is_created_attached_and_answers() {
+fn attached_create_converges_and_serves_requests() {
     let (node, docker) = start();
     let out = create(
         &docker,
@@ -181,7 +181,7 @@ fn a_service_is_scaled_updated_and_removed() {
 
     let out = docker.ok(&["service", "update", "--env-add", "B=2", "web"]);
     assert!(out.starts_with("web\n") && out.contains("1 out of 1 tasks"), "{out}");
-    // The client and the manager each watch the new task for a time of their own.
+    // The client and the manager monitor the new task on independent timers.
     let env = "{{.Spec.TaskTemplate.ContainerSpec.Env}} {{.UpdateStatus.State}}";
     node.wait("the update is completed", || {
         let now = docker.ok(&["service", "inspect", "-f", env, "web"]);
@@ -248,7 +248,7 @@ fn the_logs_of_real_containers() {
         Some("line")
     );
 
-    // Followed, it goes on until it is ended; what is written meanwhile arrives.
+    // With `-f`, new lines arrive until the client is killed.
     let mut follow = docker.begin(&["service", "logs", "-f", "--tail", "1", "talk"]);
     let mut lines = BufReader::new(follow.stdout.take().expect("a pipe")).lines();
     let mut number = || {
@@ -267,7 +267,7 @@ fn the_logs_of_real_containers() {
 }
 
 #[test]
-fn what_a_real_node_refuses() {
+fn real_node_rejects_invalid_requests() {
     let (_node, docker) = start();
     create(&docker, &["-q", "--name", "web", "-p", "8080:80"]);
     let before = docker.ok(&["service", "inspect", "web"]);
@@ -299,7 +299,7 @@ fn what_a_real_node_refuses() {
     ] {
         assert_eq!(docker.fails(arguments), wanted, "{arguments:?}");
     }
-    // Of these, other versions of the client have other words around the name.
+    // The wording of these errors depends on the client version.
     for arguments in [
         &["service", "rm", "missing"][..],
         &["service", "scale", "missing=1"],

@@ -1,4 +1,5 @@
-//! What Docker has and this program does not is refused with 501 and its name, never with silence.
+//! Tests that unsupported Docker features return 501 with the feature's name instead of being
+//! ignored.
 
 use super::Server;
 use super::front::status;
@@ -12,7 +13,7 @@ fn ask(server: &Server, method: &str, path: &str, body: &str) -> String {
 }
 
 #[test]
-fn what_is_refused_is_refused_by_name() {
+fn unsupported_features_return_501_with_their_name() {
     let server = Server::new();
     let ask = |method: &str, path: &str, body: &str| ask(&server, method, path, body);
     for call in [
@@ -66,7 +67,7 @@ fn what_is_refused_is_refused_by_name() {
 }
 
 #[test]
-fn a_data_path_of_its_own_is_refused() {
+fn custom_data_path_is_rejected() {
     let server = Server::new();
     for (call, body, what) in [
         ("init", r#"{"DataPathAddr":"eth1"}"#, "a data path address"),

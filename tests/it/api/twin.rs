@@ -1,4 +1,4 @@
-//! A daemon without a machine: the real manager, a log in memory, a worker that only pretends.
+//! A fake daemon for API tests: the real manager, an in-memory log and a stub worker.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub(super) struct Twin {
     facts: Facts,
     images: ImageStore,
     volumes: Mutex<BTreeMap<String, Volume>>,
-    /// What every task writes: `Some` is a line, `None` a pause of a follower.
+    /// The output of every task. `Some` is a line and `None` is a pause while following.
     log: Vec<Option<(bool, &'static str)>>,
 }
 
@@ -45,14 +45,14 @@ struct State {
 }
 
 impl Twin {
-    /// In a swarm of its own.
+    /// A daemon in a single-node swarm.
     pub(super) fn new(folder: &Path) -> Self {
         let twin = Self::alone(folder);
         twin.init(InitRequest::default()).unwrap();
         twin
     }
 
-    /// In no swarm.
+    /// A daemon that is not in a swarm.
     pub(super) fn alone(folder: &Path) -> Self {
         let description = NodeDescription {
             hostname: "node1".to_owned(),
@@ -87,14 +87,14 @@ impl Twin {
         }
     }
 
-    /// With tasks that write this.
+    /// Sets the log output of every task.
     pub(super) fn writing(mut self, log: &[Option<(bool, &'static str)>]) -> Self {
         self.log = log.to_vec();
         self
     }
 }
 
-/// A log that was written beforehand; the lines have the times 1 s, 2 s, …
+/// A scripted log. Its lines have the timestamps 1 s, 2 s, …
 struct Script {
     task: TaskId,
     follow: bool,
@@ -319,7 +319,7 @@ impl State {
         self.perform(out, wanted)
     }
 
-    /// Does what the manager wants: everything is durable at once and every task runs at once.
+    /// Executes the manager's outputs. Writes are durable and tasks run immediately.
     fn perform(
         &mut self,
         out: Vec<Output>,

@@ -1,14 +1,14 @@
-//! Docker's client and ours on one real node print the same and end with the same code.
+//! Checks that the Docker CLI and skep give the same output and exit code on one real node.
 //!
-//! Each line of a table is one command: words are parted by blanks, `~` is a blank inside a word.
-//! What is ours on purpose is in [`OURS`], with the reason.
+//! Each table line is one command. Arguments are separated by spaces, and `~` is a space inside an
+//! argument. [`OURS`] lists the deliberate differences and their reasons.
 
 use std::time::{Duration, Instant};
 
 use crate::client::Docker;
 use crate::node::{Node, Said};
 
-/// Commands that only look: all they print is the same.
+/// Read-only commands whose output must be identical.
 const LOOKS: &str = "
 node ls
 node ls -q
@@ -112,7 +112,7 @@ volume ls --format table~{{.Name}}\\t{{.Label~\"a.b-c\"}}
 info -f {{.Swarm.Nodes}}~{{.Swarm.Managers}}
 ";
 
-/// Commands that change something, by one client and then the other, or that are refused.
+/// Commands that change state or are rejected, run by each client in turn.
 const CHANGES: &str = "
 service scale -d web=3 talk=2
 service scale -d missing=1 web=2
@@ -178,8 +178,7 @@ service create -d --host x skep/hello
 service create -d --placement-pref x skep/hello
 ";
 
-/// What is printed as JSON: the same values; `\\u003e` and `>` are one letter there, and fields have
-/// no order.
+/// Commands with JSON output. Values are compared, ignoring escaping and field order.
 const JSON: &str = "
 node ls --format {{json~.}}
 node inspect -f {{json~.}} self
@@ -191,7 +190,7 @@ service inspect -f {{json~.Spec.TaskTemplate}} big
 service inspect -f {{json~.Endpoint}} web
 ";
 
-/// What is ours on purpose: the command, our exit code, a part of what we print, and why.
+/// Deliberate differences: the command, skep's exit code, part of its output, and the reason.
 const OURS: &[(&str, i32, &str, &str)] = &[
     (
         "service ls --format json",
@@ -252,8 +251,8 @@ const OURS: &[(&str, i32, &str, &str)] = &[
     ),
 ];
 
-/// Longest time in which both clients look again. In the first minute ages are told in seconds, and with
-/// several tasks one of them may always change between the two.
+/// How long to retry a comparison. During the first minute ages are shown in seconds, and with
+/// several tasks one may always change between the two runs.
 const LOOKING: Duration = Duration::from_secs(90);
 
 /// Rounds ages down to ten seconds, because the two clients do not run at the same instant.
@@ -267,13 +266,13 @@ fn round_ages(text: &str) -> String {
 struct Both {
     node: Node,
     docker: Docker,
-    /// Whether errors are compared too: Docker 28 has words of its own for what is wrong with a
-    /// command line and for what is not there; those of the versions before are ours.
+    /// Whether errors are compared too. Docker 28 reworded its usage and not-found errors; skep
+    /// matches earlier versions.
     words: bool,
 }
 
 impl Both {
-    /// With services to look at.
+    /// Starts a node with services to inspect.
     fn start() -> Self {
         let node = Node::swarm();
         let docker = Docker::on(&node);
@@ -310,7 +309,8 @@ impl Both {
         both
     }
 
-    /// What both say to a line, with our name for Docker's. Of `own-a` Docker has its own, `own-b`.
+    /// Runs a line with both clients, replacing Docker's program name with skep's. Docker uses
+    /// `own-b` in place of `own-a`.
     fn run(&self, line: &str) -> (Said, Said) {
         let theirs = line.replace("own-a", "own-b");
         let words = |line: &str| -> Vec<String> {
@@ -335,8 +335,7 @@ impl Both {
         words && ours.out == theirs.out && ours.code == theirs.code
     }
 
-    /// Lets both look until they agree: an age may change between the two, and the more tasks
-    /// there are the more often one does.
+    /// Retries until both clients agree, because an age may change between the two runs.
     fn look(&self, line: &str, agree: impl Fn(&(Said, Said)) -> bool) -> (Said, Said) {
         let begun = Instant::now();
         loop {
@@ -362,7 +361,7 @@ impl Both {
 }
 
 #[test]
-fn both_clients_see_the_same() {
+fn read_only_commands_match_docker() {
     let both = Both::start();
     both.compare(LOOKS, true);
     both.compare(USAGE, false);
@@ -379,13 +378,13 @@ fn both_clients_see_the_same() {
 }
 
 #[test]
-fn both_clients_change_the_same() {
+fn mutating_commands_match_docker() {
     let both = Both::start();
     both.compare(CHANGES, false);
 }
 
 #[test]
-fn what_is_ours_is_as_it_is_said() {
+fn deliberate_differences_are_as_listed() {
     let both = Both::start();
     for (line, code, part, why) in OURS {
         let (ours, theirs) = both.run(line);
@@ -395,7 +394,7 @@ fn what_is_ours_is_as_it_is_said() {
             theirs.code == *code || line.contains("{{.Nope}}") || line.contains("--pretty -f");
         assert!(known, "{line}: {theirs:?}");
     }
-    // A group alone shows its commands, and not as output.
+    // A command group without a subcommand prints its help, but not to stdout.
     for group in ["service", "node", "swarm"] {
         let (ours, theirs) = both.run(group);
         assert_eq!((&*ours.out, ours.code), (&*theirs.out, theirs.code), "{group}");
@@ -404,7 +403,7 @@ fn what_is_ours_is_as_it_is_said() {
 }
 
 #[test]
-fn both_clients_wait_for_the_same() {
+fn convergence_output_matches_docker() {
     let both = Both::start();
     for (line, first, progress) in [
         ("service scale own-a=2", "own-a scaled to 2", "overall progress: 2 out of 2 tasks"),

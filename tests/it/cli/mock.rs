@@ -1,4 +1,4 @@
-//! A daemon made of canned answers: a real unix socket, one request per connection.
+//! A mock daemon with canned responses on a real Unix socket, one request per connection.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -16,14 +16,14 @@ pub(super) struct Request {
     pub(super) body: Vec<u8>,
 }
 
-/// Answers requests whose line contains the first text with status and body; the first that fits.
+/// Responds with the first route whose text occurs in the request line.
 pub(super) struct Mock {
     socket: PathBuf,
     seen: Arc<Mutex<Vec<Request>>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What is answered.
+/// A canned response.
 #[derive(Clone, Debug)]
 pub(super) enum Answer {
     /// A status and a JSON body.
@@ -49,7 +49,7 @@ impl Mock {
                 let Ok(connection) = connection else { return };
                 let Some(request) = read_request(&connection) else { return };
                 let (routes, log) = (Arc::clone(&routes), Arc::clone(&log));
-                // Of its own thread: a client may ask for more while it reads a stream.
+                // Use a thread, because a client may send more requests while it reads a stream.
                 std::thread::spawn(move || answer(connection, request, &routes, &log));
             }
         });
@@ -72,7 +72,7 @@ impl Mock {
         shown(&self.command(args).stdin(Stdio::null()).output().unwrap())
     }
 
-    /// What was asked so far.
+    /// The requests received so far.
     pub(super) fn seen(&self) -> Vec<Request> {
         self.seen.lock().unwrap().clone()
     }
@@ -99,7 +99,7 @@ impl Drop for Mock {
     }
 }
 
-/// The program without a daemon.
+/// A `skep` command without a daemon.
 pub(super) fn skep(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_skep"));
     command.args(args).env_remove("SKEP_HOST").env_remove("COLUMNS");
@@ -151,7 +151,7 @@ fn answer(
     let none = Answer::Json(404, r#"{"message":"page not found"}"#.to_owned());
     let answer = found.map_or(none, |(_, answer)| answer.clone());
     log.lock().unwrap().push(request);
-    // A client that went away is its own business.
+    // Write errors only mean that the client disconnected.
     drop(write_answer(&mut out, &answer));
 }
 

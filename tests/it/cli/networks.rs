@@ -1,4 +1,4 @@
-//! `network …`, and networks and ports of services, against a daemon of canned answers.
+//! Tests `network …` and the network and port options of services against a mock daemon.
 
 use expect_test::expect;
 use serde_json::json;
@@ -9,7 +9,7 @@ use super::{ok, refused};
 const CREATE: &str = "POST /v1.51/networks/create";
 
 #[test]
-fn networks_are_made_and_listed() {
+fn networks_are_created_and_listed() {
     let made = Answer::Json(201, json!({"Id": "qo0h8c8iinz13n2qoinrkuohh"}).to_string());
     let networks = json!([
         {"Name": "ov10", "Id": "q27igc3d50o33bqo3oby611bx", "Driver": "overlay", "Scope": "swarm"},
@@ -44,7 +44,7 @@ fn networks_are_made_and_listed() {
 }
 
 #[test]
-fn the_daemon_hears_of_every_subnet() {
+fn create_sends_every_subnet() {
     let mock = Mock::start(vec![(CREATE, ok(json!({"Id": "qo0h8c8iinz13n2qoinrkuohh"})))]);
     mock.run(&["network", "create", "--subnet", "10.9.0.0/24", "--subnet", "10.8.0.0/24", "two"]);
     let wanted = json!([{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0/24"}]);
@@ -52,7 +52,7 @@ fn the_daemon_hears_of_every_subnet() {
 }
 
 #[test]
-fn what_is_not_there_or_in_use_is_told() {
+fn missing_or_used_network_is_reported() {
     let used = "rpc error: code = FailedPrecondition desc = network qo0 is in use by service qm6";
     let mock = Mock::start(vec![
         ("GET /v1.51/networks/ov1?verbose=true", ok(json!({"Name": "ov1", "Services": {}}))),

@@ -1,4 +1,4 @@
-//! `service …` against canned answers.
+//! Tests `service …` against a mock daemon.
 
 use std::io::Read;
 use std::os::unix::process::ExitStatusExt;
@@ -96,7 +96,7 @@ fn an_empty_list_has_its_heading() {
 }
 
 #[test]
-fn a_reader_that_went_away_is_no_error() {
+fn broken_pipe_is_not_an_error() {
     let many: Vec<Value> = (0..3_000).map(|_| service(1, 0)).collect();
     let mock = Mock::start(vec![("GET /v1.51/services", ok(json!(many)))]);
     let mut command = mock.command(&["service", "ls"]);
@@ -144,7 +144,7 @@ fn tasks_are_listed_newest_first() {
 }
 
 #[test]
-fn create_sends_what_the_flags_say() {
+fn create_maps_flags_to_the_spec() {
     let created = json!({"ID": ID, "Warnings": ["careful"]}).to_string();
     let mock = Mock::start(vec![("POST /v1.51/services/create", Answer::Json(201, created))]);
     let text = mock.run(&[
@@ -212,7 +212,7 @@ fn create_pins_the_digest_or_warns() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_before_a_registry_is_asked() {
+fn invalid_spec_is_rejected_before_registry_lookup() {
     let bad = "ContainerSpec: \"Not/An:Image:1\" is not a valid repository/tag";
     let mock = Mock::start(vec![("/services/create", refused(400, bad))]);
     assert_eq!(
@@ -336,7 +336,7 @@ fn update_edits_the_spec() {
 }
 
 #[test]
-fn unknown_services_are_told() {
+fn unknown_services_are_reported() {
     let mock = Mock::start(vec![
         ("DELETE /v1.51/services/web", Answer::Json(200, String::new())),
         ("ambiguous", refused(400, "i1 is ambiguous (2 matches found)")),
@@ -371,7 +371,7 @@ fn unknown_services_are_told() {
 }
 
 #[test]
-fn logs_are_prefixed_and_parted() {
+fn logs_are_prefixed_and_demultiplexed() {
     let details = format!(
         "com.docker.swarm.node.id=v5bmodh5enjrv3f2iucyvo5u4,com.docker.swarm.service.id={ID},\
          com.docker.swarm.task.id=kn4sm9kcwlkvy2lzf6lq94izs"
@@ -411,7 +411,7 @@ fn logs_are_prefixed_and_parted() {
 }
 
 #[test]
-fn a_service_for_people() {
+fn inspect_pretty() {
     let mock = Mock::start(vec![(
         "GET /v1.51/services/web?insertDefaults=true",
         ok(service(3, 5_000_000_000)),

@@ -1,10 +1,10 @@
-//! A worker whose managers are away.
+//! Tests a worker that cannot reach any manager.
 
 use super::{Cluster, address, homes};
 use crate::survival::power_cut;
 
 #[test]
-fn after_a_power_cut_a_worker_runs_what_it_ran_though_no_manager_answers() {
+fn worker_restores_tasks_after_power_cut_without_a_manager() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let there = cluster.id(1);
     let create = ["service", "create", "-q", "-d", "--name", "web", "-p", "8080:80"];
@@ -16,7 +16,7 @@ fn after_a_power_cut_a_worker_runs_what_it_ran_though_no_manager_answers() {
     cluster.nodes[1].start_daemon();
     cluster.nodes[1].wait("it serves", || cluster.nodes[1].get("127.0.0.1:8080"));
 
-    // When they are back they are told, and touch nothing.
+    // Once reconnected, the managers receive the task status and change nothing.
     cluster.plug(1);
     cluster.nodes[0].start_daemon();
     cluster.wait_ready_at(0, &address(1));

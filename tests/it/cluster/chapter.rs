@@ -1,5 +1,5 @@
-//! What a book's chapter on swarm mode walks through, on three machines with a real nginx, with `skep`
-//! and with Docker's own client.
+//! Runs a textbook swarm mode walkthrough on three hosts with real nginx, using both `skep` and the
+//! Docker CLI.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,7 +30,7 @@ fn spread(node: &Node, service: &str) -> Vec<usize> {
     counts
 }
 
-/// Waits until so many run, none of them on this node; each slot has one task then.
+/// Waits until `count` tasks run, one per slot and none on node `gone`.
 fn wait_elsewhere(node: &Node, service: &str, count: usize, gone: &str) {
     node.wait(&format!("{count} run elsewhere"), || {
         let homes = homes(node, service);
@@ -38,7 +38,7 @@ fn wait_elsewhere(node: &Node, service: &str, count: usize, gone: &str) {
     });
 }
 
-/// Waits until exactly so many run, each in a slot of its own.
+/// Waits until exactly `count` tasks run, one per slot.
 fn wait_slots(node: &Node, service: &str, count: usize) {
     node.wait("each slot has one task", || {
         let running = node.tasks(service, "running");
@@ -54,7 +54,7 @@ fn containers(node: &Node, service: &str) -> BTreeSet<(String, u64, String)> {
         .map(|task| {
             let pid = task["Status"]["ContainerStatus"]["PID"].as_u64().expect("a process");
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
-            // Field 22, counted from behind the name, which may hold blanks.
+            // Field 22, counted after the process name, which may contain spaces.
             let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
             let started = after.split_whitespace().nth(19).unwrap_or_default().to_owned();
             (task["ID"].to_string(), pid, started)
@@ -63,11 +63,11 @@ fn containers(node: &Node, service: &str) -> BTreeSet<(String, u64, String)> {
 }
 
 #[test]
-fn the_walk_with_dockers_client_and_a_cable_that_is_pulled() {
+fn walkthrough_with_docker_cli_and_link_failure() {
     let cluster = Cluster::new(3);
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
     let said = first.ok(&["init", "--advertise-addr", &address(0)]);
-    // What it prints is what is typed on the others.
+    // Run the printed join command on the other hosts.
     let line = said.lines().find(|line| line.contains("skep join --token")).expect("the line");
     let words: Vec<&str> = line.split_whitespace().skip(1).collect();
     for node in [second, third] {
@@ -120,7 +120,7 @@ fn the_walk_with_dockers_client_and_a_cable_that_is_pulled() {
 }
 
 #[test]
-fn a_power_cut_is_survived_by_the_service_and_by_the_machine() {
+fn service_and_node_recover_from_a_power_cut() {
     let mut cluster = Cluster::swarm(&["worker", "worker"]);
     nginx::load(&cluster.nodes, NGINX);
     cluster.nodes[0].ok(&[&CREATE[..], &["--replicas", "5", NGINX]].concat());
@@ -139,7 +139,7 @@ fn a_power_cut_is_survived_by_the_service_and_by_the_machine() {
 }
 
 #[test]
-fn the_leaders_machine_loses_its_power_and_another_one_replaces_what_ran_there() {
+fn tasks_are_replaced_after_the_leader_loses_power() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
     cluster.nodes[0].ok(&[&CREATE[..], &["--replicas", "5", "skep/hello"]].concat());
     cluster.nodes[0].wait_running("website", 5);
@@ -157,7 +157,7 @@ fn the_leaders_machine_loses_its_power_and_another_one_replaces_what_ran_there()
 }
 
 #[test]
-fn all_daemons_are_restarted_one_after_the_other_and_no_container_stops() {
+fn rolling_daemon_restart_stops_no_container() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
     nginx::load(&cluster.nodes, NGINX);
     cluster.nodes[0].ok(&[&CREATE[..], &["--replicas", "5", NGINX]].concat());
@@ -176,7 +176,7 @@ fn all_daemons_are_restarted_one_after_the_other_and_no_container_stops() {
 }
 
 #[test]
-fn no_service_is_lost_that_was_acknowledged_while_the_leader_died() {
+fn acknowledged_services_survive_a_leader_crash() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
     let stop = AtomicBool::new(false);
     let host = format!("unix://{}", cluster.nodes[1].socket().display());

@@ -1,4 +1,4 @@
-//! Many clients of one published port: which tasks they come to, and what a lost node costs them.
+//! Tests load balancing of many clients on one published port, and the impact of losing a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,7 +15,7 @@ const PORT: u16 = 8080;
 
 const CREATE: [&str; 7] = ["service", "create", "-q", "-d", "--name", "web", "--publish"];
 
-/// Runs clients on a machine, each on a thread of its own that is done when it returns.
+/// Runs `count` clients on a host, one thread each.
 fn on<T: Send>(node: &Node, count: usize, client: impl Fn() -> T + Sync) -> Vec<T> {
     let netns = File::open(format!("/run/netns/{}", node.netns)).expect("netns");
     std::thread::scope(|scope| {
@@ -36,7 +36,7 @@ fn connect() -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Which task answers a request over this connection, which ends with it.
+/// Sends a final request on this connection and returns the task that served it.
 fn who(mut stream: &TcpStream) -> io::Result<String> {
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut answer = String::new();
@@ -45,14 +45,14 @@ fn who(mut stream: &TcpStream) -> io::Result<String> {
     name.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// The tasks that run, as they call themselves, and their nodes.
+/// Maps each running task's self-reported name to its node.
 fn tasks(node: &Node, count: usize) -> BTreeMap<String, String> {
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     let tasks = node.wait_running("web", count);
     tasks.iter().map(|task| (text(&task["ID"])[..12].to_owned(), text(&task["NodeID"]))).collect()
 }
 
-/// How many streams to tasks of another node that node has accepted, as `/metrics` tells.
+/// The number of streams to another node's tasks that the other node accepted, from `/metrics`.
 fn accepted(node: &Node, other: &str) -> u64 {
     let mut curl = node.command("curl");
     curl.args(["-sf", "--unix-socket"]).arg(node.socket()).arg("http://localhost/metrics");
@@ -62,8 +62,8 @@ fn accepted(node: &Node, other: &str) -> u64 {
     value.map_or(0, |value| value.parse().expect("a number"))
 }
 
-/// The written policy: the task with the fewest connections, among equals one of this node, among
-/// those in turn. So a crowd is shared out evenly, and who comes alone stays on the node.
+/// The documented policy is least connections, then local tasks, then round robin. Concurrent
+/// clients are spread evenly, and a single client stays on the local node.
 #[test]
 fn each_of_five_tasks_on_three_nodes_has_its_share_of_3000_requests() {
     const ROUNDS: usize = 20;
@@ -97,7 +97,7 @@ fn each_of_five_tasks_on_three_nodes_has_its_share_of_3000_requests() {
     }
     let mut counts = BTreeMap::<String, usize>::new();
     let crowd = || {
-        // All are there before the first one goes.
+        // Open all connections before closing any.
         let crowd: Vec<TcpStream> = (0..CROWD).map(|_| connect().expect("connected")).collect();
         crowd.iter().map(|it| who(it).expect("an answer")).collect::<Vec<_>>()
     };
@@ -113,7 +113,7 @@ fn each_of_five_tasks_on_three_nodes_has_its_share_of_3000_requests() {
 }
 
 #[test]
-fn a_node_that_loses_its_link_costs_only_the_requests_that_it_had_accepted() {
+fn link_failure_fails_only_requests_the_node_had_accepted() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     let publish = format!("{PORT}:80");
@@ -123,7 +123,8 @@ fn a_node_that_loses_its_link_costs_only_the_requests_that_it_had_accepted() {
     let lost = cluster.id(1);
     first.wait("it answers", || first.get(&format!("127.0.0.1:{PORT}")));
     let [is_down, is_over] = [AtomicBool::new(false), AtomicBool::new(false)];
-    // Answers by the node that is lost, requests that failed, and those of them begun when it was Down.
+    // Counts responses from the lost node, failed requests, and failures that started after it was
+    // Down.
     let client = || {
         let (mut by_lost, mut failed, mut late) = (0, 0, 0);
         while !is_over.load(Ordering::Acquire) {
@@ -142,7 +143,7 @@ fn a_node_that_loses_its_link_costs_only_the_requests_that_it_had_accepted() {
         let took = cluster.wait_state(0, 1, "down");
         is_down.store(true, Ordering::Release);
         eprintln!("down after {took:?}");
-        // Until what hung on the lost node has ended, and for some requests more.
+        // Continue until requests stuck on the lost node have ended, plus a few more.
         let served = |node: usize| accepted(first, &cluster.id(node));
         let then = served(2);
         first.wait("others answer", || (served(2) > then + 100).then_some(()));

@@ -1,4 +1,4 @@
-//! `skep exec`: processes in containers of any node, for users of a manager.
+//! Tests `skep exec` from a manager into containers on any node.
 
 use std::fs::File;
 use std::io::Write;
@@ -12,7 +12,7 @@ use crate::client::{Docker, all};
 use crate::node::{Node, PATIENCE, SKEP, Said};
 use crate::terminal::Terminal;
 
-/// A task on each node that does nothing.
+/// Starts an idle task on each node.
 fn idle(cluster: &Cluster) {
     for node in &cluster.nodes {
         node.load_busybox("busybox:test");
@@ -67,16 +67,16 @@ fn a_process_runs_in_a_container_of_any_node() {
         let said = first.fails(&["exec", "-w", "/proc/self/fd", &task, "pwd"]);
         assert!(said.out.contains("is refused: it leads to /proc"), "{said:?}");
 
-        // More than all windows and buffers hold, and an input that ends.
+        // Send more than all windows and buffers hold, followed by EOF.
         let sent: Vec<u8> = (0..3_000_000_u32).map(|n| (n / 7).to_le_bytes()[0]).collect();
         let (out, said) = fed(first, &[&task, "cat"], sent.clone());
         assert_eq!((out.len(), said.code), (sent.len(), 0), "{}", said.err);
         assert!(out == sent, "what came back is not what was sent");
-        // One that does not read all of it.
+        // A process that does not read all its input.
         let (out, said) = fed(first, &[&task, "head", "-c", "5"], b"hello world".to_vec());
         assert_eq!((out.as_slice(), said.code), (&b"hello"[..], 0), "{said:?}");
     }
-    // A worker's user reaches what runs there.
+    // On a worker, exec reaches the local tasks.
     let (own, _) = task_on(&cluster, 1);
     let (other, _) = task_on(&cluster, 2);
     assert_eq!(cluster.nodes[1].ok(&["exec", &own, "echo", "here"]), "here");
@@ -103,7 +103,7 @@ fn every_manager_finds_a_worker_that_listens_at_another_port() {
 }
 
 #[test]
-fn who_vanishes_ends_its_process_and_nothing_else_and_one_that_is_let_go_stays() {
+fn disconnect_kills_only_its_process_and_detached_ones_survive() {
     let cluster = Cluster::swarm(&["worker"]);
     idle(&cluster);
     let first = &cluster.nodes[0];
@@ -118,7 +118,7 @@ fn who_vanishes_ends_its_process_and_nothing_else_and_one_that_is_let_go_stays()
         child.wait().expect("wait");
         first.wait("it was hung up", || runs().is_none().then_some(()));
 
-        // The same of one that leaves more unread than all windows and buffers hold.
+        // The same when the unread data exceeds all windows and buffers.
         let endless = File::open("/dev/zero").expect("/dev/zero");
         let mut child = first.command(SKEP);
         child.args(["exec", "-i", &task, "sleep", "5256"]).stdin(endless);
@@ -148,19 +148,19 @@ fn who_vanishes_ends_its_process_and_nothing_else_and_one_that_is_let_go_stays()
 }
 
 #[test]
-fn processes_without_a_user_keep_nobody_out() {
+fn detached_processes_do_not_count_against_the_session_limit() {
     let cluster = Cluster::swarm(&["worker"]);
     idle(&cluster);
     let first = &cluster.nodes[0];
     let (task, _) = task_on(&cluster, 1);
-    // More than users of other nodes may be connected at once.
+    // More than the limit on concurrent remote sessions.
     for _ in 0..17 {
         first.ok(&["exec", "-d", &task, "sleep", "5259"]);
     }
     assert_eq!(first.ok(&["exec", &task, "echo", "well"]), "well");
 }
 
-/// The process with exactly this command line: not the one that asks for it.
+/// Finds the process with exactly this command line, which excludes the exec client.
 fn program(line: &str) -> Option<i32> {
     std::fs::read_dir("/proc").expect("/proc").flatten().find_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
@@ -169,7 +169,7 @@ fn program(line: &str) -> Option<i32> {
     })
 }
 
-/// The number of a process inside its container.
+/// The PID of a process inside its container.
 fn inside(node: &Node, task: &str, line: &str) -> String {
     let all = node.ok(&["exec", task, "ps"]);
     let found = all.lines().find(|it| it.ends_with(line)).unwrap_or_else(|| panic!("{all}"));
@@ -200,14 +200,14 @@ fn a_terminal_of_a_container_on_another_node() {
         let deadline = Instant::now() + PATIENCE;
         loop {
             terminal.type_in("busybox stty size; echo told\r");
-            // First what was typed comes back, then what the commands say.
+            // The terminal echoes the input before the command output.
             terminal.shows("told\r\n");
             if terminal.shows("told\r\n").contains("40 111") {
                 break;
             }
             assert!(Instant::now() < deadline, "the new size is not told");
         }
-        // Keys reach the process, not the command.
+        // Control keys reach the remote process, not the CLI.
         terminal.type_in("sleep 5260\r");
         terminal.shows("sleep 5260");
         first.wait("it sleeps", || program("sleep 5260"));
@@ -216,7 +216,7 @@ fn a_terminal_of_a_container_on_another_node() {
         assert_eq!(terminal.code(), 9, "{program_of:?}");
     }
 
-    // Left with the keys for that, it goes on: those clients find them by themselves.
+    // The process survives the detach keys, which these clients detect themselves.
     for (program_of, args, line) in [
         (SKEP.into(), vec!["exec", "-it", &task, "sleep", "5253"], "sleep 5253"),
         (docker, vec!["-H", &socket, "exec", "-it", &name, "sleep", "5257"], "sleep 5257"),
@@ -227,7 +227,7 @@ fn a_terminal_of_a_container_on_another_node() {
         terminal.type_in("\u{10}\u{11}");
         terminal.shows("read escape sequence");
         assert_eq!(terminal.code(), 1, "{program_of:?}");
-        // That a client is gone is noticed within a second.
+        // A client disconnect is detected within a second.
         first.ok(&["exec", &task, "sleep", "2"]);
         assert!(runs().is_some(), "{program_of:?}");
     }
@@ -263,7 +263,7 @@ fn dockers_client_runs_processes_in_containers() {
 }
 
 #[test]
-fn a_container_cannot_make_its_working_directory_a_way_out() {
+fn working_directory_cannot_escape_the_container() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     let create =
@@ -279,7 +279,7 @@ fn a_container_cannot_make_its_working_directory_a_way_out() {
 }
 
 #[test]
-fn a_daemon_that_dies_takes_only_processes_whose_users_were_there() {
+fn daemon_crash_kills_only_attached_processes() {
     let mut node = Node::swarm();
     node.load_busybox("busybox:test");
     node.ok(&["service", "create", "-d", "--name", "idle", "busybox:test", "sleep", "1000"]);
@@ -289,7 +289,7 @@ fn a_daemon_that_dies_takes_only_processes_whose_users_were_there() {
     attached.args(["exec", "idle.1", "sleep", "5255"]).stdin(Stdio::null());
     let mut attached = attached.stderr(Stdio::null()).spawn().expect("skep");
     node.wait("both run", || program("sleep 5254").and(program("sleep 5255")));
-    // One that was left on its terminal, where it prints more than that holds when nobody is there.
+    // A detached process that prints more than its terminal buffers.
     let prints =
         "echo here; while [ ! -e /go ]; do sleep 0.1; done; busybox seq 100000; exec sleep 5258";
     let args = ["exec", "-it", "idle.1", "sh", "-c", prints];

@@ -1,8 +1,8 @@
-//! Three managers with something broken in them, while users write and containers run.
+//! Injects faults into three managers while clients write and containers run.
 //!
-//! `SEED=` chooses what is broken when; `FAULT_ROUNDS=` how many faults one after the other, `STOP_SECONDS=`
-//! how long a leader stands still at most (`tests/long.sh faults` has more of both). At the end, `history` says whether an acknowledged write was lost, a read told
-//! of the past, or a slot was run twice without an excuse.
+//! `SEED=` selects the fault schedule, `FAULT_ROUNDS=` the number of faults, and `STOP_SECONDS=`
+//! the longest leader pause (`tests/long.sh faults` raises both). Afterwards, `history` checks for
+//! lost acknowledged writes, stale reads and slots that ran twice without cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,37 +27,37 @@ const REPLICAS: usize = 6;
 /// Bytes of a disk that a test fills.
 const SMALL_DISK: u64 = 400 << 20;
 
-/// A node whose daemon is silent for longer may be held for down, and its tasks be replaced.
+/// After this long without a heartbeat, a node may be marked down and its tasks replaced.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
-/// A swarm under trial.
+/// A swarm under fault injection.
 struct Trial {
     cluster: Cluster,
     sockets: Arc<Mutex<Vec<PathBuf>>>,
     writers: Vec<Writer>,
     watch: Watch,
     cuts: Vec<Cut>,
-    /// Of the machines, where these can be set.
+    /// The hosts' clocks, if they can be set.
     clocks: Option<Clocks>,
     rng: Rng,
 }
 
-/// What is broken.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// A machine's cable is pulled.
+    /// A host's interface goes down.
     Link,
-    /// It hears and is not heard.
+    /// A host can receive but not send.
     Mute,
-    /// It is heard and does not hear.
+    /// A host can send but not receive.
     Deaf,
-    /// Each machine is alone.
+    /// Every host is isolated.
     All,
     /// kill -9 of its daemon.
     Kill,
     /// kill -9 of all daemons at once.
     KillAll,
-    /// The leader's daemon stands still.
+    /// The leader's daemon is paused.
     Stop,
     /// Its clock is a day ahead, or a day behind.
     Clock,
@@ -67,7 +67,7 @@ enum Fault {
     Power,
 }
 
-/// Those that a machine with an ordinary disk suffers.
+/// The faults that need no special disk.
 const FAULTS: [Fault; 9] = [
     Fault::Link,
     Fault::Mute,
@@ -91,7 +91,7 @@ fn fault_rounds() -> Option<usize> {
     std::env::var("FAULT_ROUNDS").ok().and_then(|text| text.parse().ok())
 }
 
-/// The longest that a leader stands still, in milliseconds.
+/// The longest leader pause, in milliseconds.
 fn stop_max() -> u64 {
     let secs = std::env::var("STOP_SECONDS").ok().and_then(|text| text.parse::<u64>().ok());
     secs.unwrap_or(5) * 1_000
@@ -107,7 +107,7 @@ impl Trial {
         Self::begin_with(cluster, seed, managers)
     }
 
-    /// The first of the machines are managers, the others in no swarm yet.
+    /// The first `managers` hosts are managers; the others are not in a swarm yet.
     fn begin_with(cluster: Cluster, seed: u64, managers: usize) -> Self {
         let first = &cluster.nodes[0];
         let all = REPLICAS.to_string();
@@ -161,7 +161,7 @@ impl Trial {
         }
     }
 
-    /// Breaks something for a while and mends it; waits until the swarm is whole again.
+    /// Injects a fault, reverts it, and waits for the swarm to recover.
     fn suffer(&mut self, fault: Fault) {
         let mut victim = self.victim();
         let mut last = Duration::from_millis(1_000 + self.below(4_000));
@@ -201,7 +201,7 @@ impl Trial {
                 let days = if self.below(2) == 0 { 1 } else { -1 };
                 let clocks = self.clocks.as_ref().expect("clocks that can be set");
                 clocks.set(victim, days);
-                // All of it goes on while the clock is wrong, too.
+                // Keep the workload running while the clock is wrong.
                 thread::sleep(last);
                 self.whole();
                 clocks.set(victim, 0);
@@ -280,13 +280,13 @@ impl Trial {
         self.sockets.lock().expect("sockets").clone()
     }
 
-    /// From here on these machines are asked.
+    /// Directs client requests to these hosts.
     fn set_managers(&self, machines: impl Iterator<Item = usize>) {
         let sockets = machines.map(|n| self.cluster.nodes[n].socket()).collect();
         *self.sockets.lock().expect("sockets") = sockets;
     }
 
-    /// Waits until this many managers have a vote, by one of them.
+    /// Waits until node `by` reports `count` voting managers.
     fn votes(&self, by: usize, count: usize) {
         self.cluster.nodes[by].wait(&format!("{count} managers have a vote"), || {
             let words = ["node", "ls", "--format", "{{.ManagerStatus}}"];
@@ -297,7 +297,7 @@ impl Trial {
         });
     }
 
-    /// Ends the trial and judges what was seen.
+    /// Stops the workload and checks the recorded history.
     fn judge(self) {
         self.whole();
         let sockets = self.managers();
@@ -343,8 +343,8 @@ impl Trial {
     }
 }
 
-/// Waits until there is one container for each replica, as the last one that is too many may just be
-/// stopping; what runs if that never comes.
+/// Waits for exactly one container per replica, since a surplus one may still be stopping. On
+/// timeout, describes what is running.
 fn miscounted(manager: &Node, exec_roots: &[PathBuf]) -> Option<String> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -371,7 +371,7 @@ fn slots(node: &Node) -> BTreeMap<String, String> {
     tasks.iter().filter_map(slot).collect()
 }
 
-/// Three managers that remember every task.
+/// Three managers that retain the full task history.
 fn three(cluster: Cluster) -> Cluster {
     let first = &cluster.nodes[0];
     first.ok(&["init", "--advertise-addr", &address(0), "--task-history-limit", "1000"]);
@@ -383,7 +383,7 @@ fn three(cluster: Cluster) -> Cluster {
 }
 
 #[test]
-fn nothing_is_lost_and_no_slot_runs_twice_whatever_breaks() {
+fn faults_lose_no_write_and_duplicate_no_slot() {
     let seed = seed();
     let (clocks, nodes) = Clocks::new(3, "faults");
     let mut trial = Trial::begin(three(Cluster::of(nodes)), seed);
@@ -393,7 +393,7 @@ fn nothing_is_lost_and_no_slot_runs_twice_whatever_breaks() {
 }
 
 #[test]
-fn nothing_is_lost_where_disks_are_full() {
+fn full_disks_lose_no_write() {
     let seed = seed();
     let nodes = (0..3).map(|_| Node::start_on_small_disk(SMALL_DISK)).collect();
     let mut trial = Trial::begin(three(Cluster::of(nodes)), seed);
@@ -438,7 +438,7 @@ fn managers_come_and_go_under_load() {
 }
 
 #[test]
-fn a_storm_of_joins() {
+fn many_concurrent_joins() {
     let cluster = Cluster::new(1 + storm());
     let first = &cluster.nodes[0];
     first.ok(&["init", "--advertise-addr", &address(0)]);

@@ -1,8 +1,8 @@
-//! What happens to a swarm while something is broken in it, written down and judged at the end.
+//! Records a swarm's behaviour under faults, for checking afterwards.
 //!
-//! Writers ask all managers in turn: each creates services of a name of its own and counts a label
-//! up, which it reads back from another manager. A watch looks at the machines' own processes, which
-//! no manager can be wrong about: which task has a living container where.
+//! Writers use all managers in turn. Each creates uniquely named services and increments a label,
+//! which it reads back from another manager. A watcher polls the hosts' processes to see where each
+//! task has a live container, independently of the managers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use crate::node::{SKEP, Said};
 
-/// Between two looks at the processes.
+/// Interval between process scans.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// How long after a cut ended two may still run in a slot: its node is dialled again, told what is
-/// wanted, and stops the one that is too many.
+/// How long a slot may still run twice after a partition heals. The node must reconnect, receive
+/// its assignments and stop the surplus task.
 const GRACE: Duration = Duration::from_secs(12);
 
 /// Runs `skep` against a socket.
@@ -29,12 +29,12 @@ pub(super) fn ask(socket: &Path, words: &[&str]) -> Said {
     Said::of(command.stdin(Stdio::null()).output().expect("skep"))
 }
 
-/// What one writer was told.
+/// The results of one writer.
 #[derive(Debug, Default)]
 pub(super) struct Told {
     /// Services whose creation was acknowledged.
     pub(super) created: Vec<String>,
-    /// Numbers of the label whose writing was acknowledged; each is higher than the one before.
+    /// The highest acknowledged value of the label.
     pub(super) counted: u64,
     /// The highest number that it tried to write.
     pub(super) tried: u64,
@@ -42,11 +42,11 @@ pub(super) struct Told {
     pub(super) refused: usize,
     /// The longest time without an acknowledgement.
     pub(super) longest: Duration,
-    /// Reads that told less than had been acknowledged before them.
+    /// Reads that returned less than a previously acknowledged value.
     pub(super) stale: Vec<String>,
 }
 
-/// A thread that writes until it is told to stop.
+/// A thread that writes until it is stopped.
 #[derive(Debug)]
 pub(super) struct Writer {
     name: String,
@@ -55,7 +55,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Begins; `sockets` are the managers'.
+    /// Starts a writer that uses the managers' `sockets`.
     pub(super) fn start(n: usize, sockets: Arc<Mutex<Vec<PathBuf>>>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (own, name) = (Arc::clone(&stop), format!("count{n}"));
@@ -64,7 +64,7 @@ impl Writer {
         Self { name, stop, thread }
     }
 
-    /// The service whose label it counts.
+    /// Stops the writer. Returns the name of its counter service and its results.
     pub(super) fn finish(self) -> (String, Told) {
         self.stop.store(true, Ordering::Relaxed);
         (self.name, self.thread.join().expect("writer"))
@@ -126,7 +126,7 @@ fn write(n: usize, counter: &str, sockets: &Mutex<Vec<PathBuf>>, stop: &AtomicBo
 /// Which tasks have a living container, by machine.
 type Seen = BTreeSet<(usize, String)>;
 
-/// A thread that looks at the machines' processes.
+/// A thread that polls the hosts' processes.
 #[derive(Debug)]
 pub(super) struct Watch {
     stop: Arc<AtomicBool>,
@@ -134,7 +134,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Begins; `exec_roots` are the machines'.
+    /// Starts watching the hosts with these `exec_roots`.
     pub(super) fn start(exec_roots: Vec<PathBuf>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let own = Arc::clone(&stop);
@@ -149,14 +149,14 @@ impl Watch {
         Self { stop, thread }
     }
 
-    /// What was seen.
+    /// Stops the watcher and returns its samples.
     pub(super) fn finish(self) -> Vec<(Instant, Seen)> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("watch")
     }
 }
 
-/// The tasks whose shim has a child that lives.
+/// The tasks whose shim has a live child.
 pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
     let mut shims = BTreeMap::new();
     let mut parents = BTreeSet::new();
@@ -170,7 +170,7 @@ pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
             .filter_map(|word| std::str::from_utf8(word).ok())
             .collect();
         if words.get(1) == Some(&"shim") {
-            // One of its words is a path below EXEC_ROOT/tasks/ID.
+            // One of its arguments is a path below EXEC_ROOT/tasks/ID.
             let of = |root: &PathBuf| {
                 words.iter().find_map(|word| {
                     let below = Path::new(word).strip_prefix(root.join("tasks")).ok()?;
@@ -186,7 +186,7 @@ pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
         let mut rest = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         let (state, parent) = (rest.next(), rest.next().and_then(|text| text.parse::<i32>().ok()));
-        // runc itself is a child too, while it makes the container.
+        // runc is also a child while it creates the container.
         let is_runc = words.first().is_some_and(|word| word.ends_with("runc"));
         if !matches!(state, None | Some("Z" | "X")) && !is_runc {
             parents.extend(parent);
@@ -195,7 +195,7 @@ pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
     shims.into_iter().filter(|(pid, _)| parents.contains(pid)).map(|(_, it)| it).collect()
 }
 
-/// When a machine could not be heard.
+/// A period in which a host was unreachable.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cut {
     pub(super) machine: usize,
@@ -203,8 +203,8 @@ pub(super) struct Cut {
     pub(super) to: Option<Instant>,
 }
 
-/// Slots that two machines ran at a time although none of them was cut off; at most one line for each
-/// pair of tasks. `slots` names the slot of a task; one that nobody knows any more has none.
+/// Finds slots that ran on two hosts at once while neither was partitioned, with at most one line
+/// per pair of tasks. `slots` maps tasks to slots; tasks no longer known have none.
 pub(super) fn doubles(
     seen: &[(Instant, Seen)],
     slots: &BTreeMap<String, String>,
@@ -236,7 +236,7 @@ pub(super) fn doubles(
 }
 
 #[test]
-fn two_in_a_slot_are_found_unless_one_is_cut_off() {
+fn duplicate_slots_are_detected_unless_partitioned() {
     let now = Instant::now();
     let at = |seconds| now + Duration::from_secs(seconds);
     let task = |machine: usize, id: &str| (machine, id.to_owned());

@@ -1,4 +1,4 @@
-//! Joins that cannot be, joins that wait, and joins from a file.
+//! Tests failed joins, retried joins and joins configured in a file.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ fn run(mut command: Command) -> Running {
     Running(command.spawn().expect("a program"))
 }
 
-/// A join that must fail soon, for this reason, and leave nothing behind.
+/// Asserts that a join fails promptly with this reason and leaves no state.
 fn refused(node: &Node, args: &[&str], why: &str) {
     let begun = Instant::now();
     let said = node.fails(&[&["join"], args].concat());
@@ -35,7 +35,7 @@ fn refused(node: &Node, args: &[&str], why: &str) {
 }
 
 #[test]
-fn another_swarms_token_a_worker_and_what_is_no_node_are_told_apart() {
+fn foreign_token_worker_and_non_node_give_distinct_errors() {
     let cluster = Cluster::new(4);
     let [first, other, third, worker] = &cluster.nodes[..] else { panic!("four nodes") };
     first.ok(&["init", "--advertise-addr", &address(0)]);
@@ -46,7 +46,7 @@ fn another_swarms_token_a_worker_and_what_is_no_node_are_told_apart() {
 
     let why = "the join token is not of the swarm at 10.9.0.1:2377";
     refused(third, &["--token", &foreign, &address(0)], why);
-    // However long one would wait: it would never be another.
+    // The error is permanent, so `--retry` does not wait.
     refused(third, &["--retry", "--token", &foreign, &address(0)], why);
     refused(third, &["--retry", "--token", &token, &address(3)], "is a worker (call a manager)");
     let mut web = first.command("busybox");
@@ -67,7 +67,7 @@ fn another_swarms_token_a_worker_and_what_is_no_node_are_told_apart() {
 }
 
 #[test]
-fn who_has_two_addresses_says_which_one_is_the_swarms() {
+fn host_with_two_addresses_must_choose_one() {
     let cluster = Cluster::new(2);
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     let ip = |words: &[&str]| must(first.command("ip").args(words));
@@ -89,12 +89,12 @@ fn who_has_two_addresses_says_which_one_is_the_swarms() {
     let said = second.fails(&["join", "--advertise-addr", "wlan0", "--token", &token, &address(0)]);
     assert!(said.err.contains("interface wlan0 has no address yet"), "{said:?}");
     must(second.command("ip").args(["link", "del", "wlan0"]));
-    // To join, none is chosen: the manager sees it.
+    // A join needs no choice, because the manager sees the source address.
     second.ok(&["join", "--token", &token, &address(0)]);
 }
 
 #[test]
-fn a_machine_joins_from_a_file_as_soon_as_its_manager_is_there() {
+fn join_from_file_waits_for_the_manager() {
     let mut cluster = Cluster::new(2);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     let printed = cluster.nodes[0].ok(&["join-token", "worker"]);
@@ -112,14 +112,14 @@ fn a_machine_joins_from_a_file_as_soon_as_its_manager_is_there() {
     cluster.nodes[0].start_daemon();
     assert!(join.wait().expect("skep").success());
     cluster.wait_state(0, 1, "ready");
-    // By that its managers know for ever that it has come.
+    // The managers use this as the permanent record that the node has joined.
     let all = [env!("CARGO_PKG_VERSION"); 2].join("\n");
     cluster.nodes[0].wait("its session has told its version", || {
         let told = cluster.nodes[0].ok(&["node", "ls", "--format", "{{.EngineVersion}}"]);
         (told == all).then_some(())
     });
 
-    // What a worker's user is told of the swarm.
+    // The swarm information shown on a worker.
     let swarm = cluster.nodes[1].api("/info")["Swarm"].clone();
     assert_eq!(swarm["NodeAddr"], address(1), "{swarm}");
     assert_eq!(swarm["RemoteManagers"][0]["Addr"], "10.9.0.1:2377", "{swarm}");
@@ -127,7 +127,7 @@ fn a_machine_joins_from_a_file_as_soon_as_its_manager_is_there() {
 }
 
 #[test]
-fn a_swarm_that_began_without_a_network_is_joined_once_there_is_one() {
+fn swarm_initialized_offline_can_be_joined_later() {
     let cluster = Cluster::new(2);
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     must(first.command("ip").args(["link", "del", "eth0"]));
@@ -145,7 +145,7 @@ fn a_swarm_that_began_without_a_network_is_joined_once_there_is_one() {
         let line = said.lines().find(|line| line.contains("skep join"))?.trim().to_owned();
         line.ends_with(" 10.9.0.1:2377").then_some(line)
     });
-    // No network is laid over the one that it is in by now.
+    // New networks must not overlap the host's current LAN.
     let refused = first.wait("its LAN is known", || {
         let made = first.skep(&["network", "create", "--subnet", "10.9.0.0/16", "lan"]);
         if made.code == 0 {
@@ -160,7 +160,7 @@ fn a_swarm_that_began_without_a_network_is_joined_once_there_is_one() {
 }
 
 #[test]
-fn a_network_of_version_6_alone_is_enough() {
+fn ipv6_only_network_works() {
     let cluster = Cluster::new(3);
     for (n, node) in cluster.nodes.iter().enumerate() {
         let ip = |words: &str| must(node.command("ip").args(words.split(' ')));
@@ -182,7 +182,7 @@ fn a_network_of_version_6_alone_is_enough() {
     for node in &cluster.nodes {
         node.wait("the mesh", || node.get("127.0.0.1:80"));
     }
-    // Gossip has gone all ways, too.
+    // Gossip has converged too.
     let file = second.data_root().join("node/gossip");
     second.wait("two addresses", || {
         std::fs::metadata(&file).is_ok_and(|file| file.len() >= 90).then_some(())

@@ -1,4 +1,4 @@
-//! A task that must not run twice, on a node whose daemon is dead.
+//! Tests the lease of a task that must not run twice, on a node whose daemon has died.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ fn restarted(cluster: &mut Cluster) -> PathBuf {
 }
 
 #[test]
-fn it_outlives_a_short_restart_and_ends_with_its_lease_before_another_one_starts() {
+fn task_survives_short_restart_and_stops_on_lease_expiry_before_replacement() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let (manager, worker) = (cluster.id(0), cluster.id(1));
     let availability = |cluster: &Cluster, word: &str| {
@@ -44,10 +44,10 @@ fn it_outlives_a_short_restart_and_ends_with_its_lease_before_another_one_starts
         ["service", "create", "-d", "--name", "one", "--on-disconnect", "stop", "skep/hello"];
     cluster.nodes[0].ok(&create);
 
-    // Back in time: the same process goes on.
+    // The daemon restarts within the lease, so the process survives.
     let first = restarted(&mut cluster);
 
-    // Back too late: its shim has ended it, and that is told.
+    // The daemon restarts too late. The shim has killed the process, which is reported.
     cluster.nodes[1].kill_daemon();
     let killed = Instant::now();
     cluster.nodes[0].wait("its end", || (!first.exists()).then_some(()));
@@ -62,7 +62,7 @@ fn it_outlives_a_short_restart_and_ends_with_its_lease_before_another_one_starts
         told.contains("stopped: no manager was heard").then_some(())
     });
 
-    // Cut off as well, so that nobody can ask: it has ended when the other one starts.
+    // With the node also partitioned, the process must exit before its replacement starts.
     let second = process(&cluster.nodes[0]);
     availability(&cluster, "active");
     assert_eq!(homes(&cluster.nodes[0], "one"), [worker]);

@@ -1,4 +1,4 @@
-//! `service logs` from a manager: lines of all nodes, and what cannot be had.
+//! Tests `service logs` on a manager: merging all nodes' lines and reporting unavailable logs.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -58,7 +58,7 @@ fn task_on(node: &Node, home: &str) -> String {
 }
 
 #[test]
-fn logs_of_all_nodes_are_merged_and_what_is_missing_is_told() {
+fn logs_are_merged_and_missing_ones_reported() {
     let cluster = talking();
     let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
     assert_eq!(homes(first, "talk").len(), 3);
@@ -93,7 +93,7 @@ fn logs_of_all_nodes_are_merged_and_what_is_missing_is_told() {
 }
 
 #[test]
-fn who_follows_hears_on_while_a_node_is_away_and_of_it_again_afterwards() {
+fn follow_continues_during_node_outage_and_resumes_after() {
     let mut cluster = talking();
     let first = &cluster.nodes[0];
     let [near, far] = [task_on(first, &cluster.id(1)), task_on(first, &cluster.id(2))];
@@ -108,7 +108,7 @@ fn who_follows_hears_on_while_a_node_is_away_and_of_it_again_afterwards() {
         let text = read();
         (!of(&text, &near).is_empty() && !of(&text, &far).is_empty()).then_some(())
     });
-    // Its container goes on.
+    // Its container keeps running.
     cluster.nodes[2].kill_daemon();
     let first = &cluster.nodes[0];
     first.wait("it is told", || read().contains("this log cannot be read now").then_some(()));

@@ -1,4 +1,4 @@
-//! A published port answers on every node, and after every change the answers are soon right again.
+//! Tests that a published port works on every node and that routes converge after each change.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,12 +13,12 @@ use crate::service::{kill, task_pid};
 /// Time budget for routes and DNS answers to converge on every node.
 pub(super) const CONVERGENCE: Duration = Duration::from_secs(2);
 
-/// Requests to each node for one look at it, each with a connection of its own.
+/// Requests per node in each probe, each on a new connection.
 const REQUESTS: usize = 8;
 
 const PORT: u16 = 8080;
 
-/// What so many requests to a node's port are answered; an empty text is no answer.
+/// The responses to a series of requests to a node's port. An empty string means no response.
 fn answers(node: &Node) -> Vec<String> {
     let urls = ["127.0.0.1", "[::1]"].map(|host| format!("http://{host}:{PORT}/"));
     let mut curl = node.command("curl");
@@ -31,15 +31,14 @@ fn answers(node: &Node) -> Vec<String> {
     text.split_terminator('|').map(|it| it.trim().replace("Hello from ", "")).collect()
 }
 
-/// The host names of the tasks that run and are wanted.
+/// The hostnames of the tasks whose actual and desired state is running.
 fn serving(node: &Node) -> BTreeSet<String> {
     let tasks = node.tasks("web", "running").into_iter();
     let wanted = tasks.filter(|task| task["DesiredState"] == "running");
     wanted.map(|task| task["ID"].as_str().unwrap_or_default()[..12].to_owned()).collect()
 }
 
-/// Waits until so many tasks run, and then until every request to each of these nodes is answered by
-/// one of them; that must not take long.
+/// Waits until `count` tasks run, then asserts that they soon serve every request to `nodes`.
 fn right_soon(cluster: &Cluster, what: &str, count: usize, nodes: &[usize]) {
     let first = &cluster.nodes[0];
     let tasks = first.wait(what, || Some(serving(first)).filter(|it| it.len() == count));
@@ -61,7 +60,7 @@ fn right_soon(cluster: &Cluster, what: &str, count: usize, nodes: &[usize]) {
 }
 
 #[test]
-fn a_published_port_answers_on_every_node_whatever_happens_to_its_tasks() {
+fn published_port_works_on_every_node_across_task_changes() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     let publish = format!("{PORT}:80");
@@ -75,7 +74,7 @@ fn a_published_port_answers_on_every_node_whatever_happens_to_its_tasks() {
     right_soon(&cluster, "one is left", 1, &all);
 
     let before = serving(first);
-    // Those that were scaled away may still be told as running.
+    // Tasks removed by scaling may still be reported as running.
     let mut tasks = first.tasks("web", "running");
     tasks.retain(|task| task["DesiredState"] == "running");
     let pid = tasks[0]["Status"]["ContainerStatus"]["PID"].as_i64();
@@ -97,7 +96,7 @@ fn a_published_port_answers_on_every_node_whatever_happens_to_its_tasks() {
 }
 
 #[test]
-fn a_port_on_one_nodes_address_leads_to_a_task_of_another_also_when_no_manager_is_left() {
+fn address_bound_port_routes_to_remote_task_without_a_manager() {
     let mut cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     let home = format!("node.id=={}", cluster.id(2));
@@ -109,11 +108,11 @@ fn a_port_on_one_nodes_address_leads_to_a_task_of_another_also_when_no_manager_i
     let pid = task_pid(&first.wait_running("web", 1)[0]);
     cluster.nodes[0].kill_daemon();
     kill(pid);
-    // Its node starts another one by itself; the others know only of the first.
+    // The node restarts the task locally; the other nodes know only the original task.
     let second = &cluster.nodes[1];
     let successor =
         second.wait("its successor answers", || second.get(&url).filter(|now| *now != before));
-    // A manager that is back takes it over as it is.
+    // The restarted manager adopts the task unchanged.
     cluster.nodes[0].start_daemon();
     cluster.wait_state(0, 2, "ready");
     let first = &cluster.nodes[0];
@@ -135,7 +134,7 @@ fn a_killed_daemon_leaves_its_node_in_the_mesh_also_without_a_manager() {
     let answers = |node: &Node| node.get(&format!("127.0.0.1:{PORT}"));
     let second = &cluster.nodes[1];
     let before = second.wait("an answer", || answers(second));
-    // What it knows is kept soon after it changed: the task's address is in there.
+    // The node persists its mesh state soon after a change, including the task's address.
     let task = first.wait_running("web", 1).remove(0);
     let at = task["NetworksAttachments"][0]["Addresses"][0].as_str().expect("an address");
     let at: Ipv4Addr = at.split('/').next().expect("an address").parse().expect("an address");
@@ -146,7 +145,7 @@ fn a_killed_daemon_leaves_its_node_in_the_mesh_also_without_a_manager() {
     cluster.nodes[0].kill_daemon();
     cluster.nodes[1].kill_daemon();
     cluster.nodes[1].start_daemon();
-    // After a second without a manager it makes the table anew, from what it knows.
+    // After a second without a manager, the daemon rebuilds the route table from its stored state.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(3) {
         assert_eq!(answers(&cluster.nodes[1]).as_ref(), Some(&before));
@@ -165,7 +164,7 @@ impl Drop for Holder {
 }
 
 #[test]
-fn a_port_that_a_node_without_a_task_cannot_have_is_told_there() {
+fn port_conflict_is_reported_on_a_node_without_tasks() {
     let cluster = Cluster::swarm(&["worker"]);
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     let port = PORT.to_string();
@@ -186,9 +185,9 @@ fn a_port_that_a_node_without_a_task_cannot_have_is_told_there() {
     second.wait("nothing is told any more", || second.skep(&["info"]).err.is_empty().then_some(()));
 }
 
-/// moby#53141: after a node was away for a moment, names and ports led to tasks that were no more.
+/// moby#53141: after a brief node outage, names and ports pointed to tasks that no longer existed.
 #[test]
-fn after_a_node_was_cut_off_every_node_is_right_again() {
+fn routes_converge_after_a_partition() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     let publish = format!("{PORT}:80");

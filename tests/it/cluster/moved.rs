@@ -1,4 +1,4 @@
-//! Machines that were off and came back, and others are not where they were.
+//! Tests nodes that restart after other nodes have changed address.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use crate::machine::script;
 use crate::node::{Node, quoted_skep};
 use crate::trust::gossip_keys;
 
-/// Has the machine's daemon run under a host name of its own, with a file of hosts of its own.
+/// Runs the daemon with its own hostname and hosts file.
 fn name(node: &mut Node, name: &str) {
     node.stop_daemon();
     let (program, hosts) = (node.dir.join("daemon.sh"), node.dir.join("hosts"));
@@ -55,15 +55,15 @@ fn nodes_that_have_all_moved_find_each_other_by_their_names() {
     }
 }
 
-/// Its gossip has a key that nobody uses any more, and its managers are not where they were.
+/// The node has an outdated gossip key and outdated manager addresses.
 #[test]
-fn a_node_that_was_off_while_the_key_changed_and_the_manager_moved_comes_back() {
+fn offline_node_rejoins_after_key_rotation_and_manager_move() {
     let mut cluster = Cluster::swarm(&["worker", "worker", "worker"]);
     cluster.nodes[1].stop_daemon();
     let (gone, third) = (cluster.id(3), &cluster.nodes[2]);
     let old = third.wait("keys", || gossip_keys(third));
     cluster.nodes[0].ok(&["node", "rm", "--force", &gone]);
-    // The next key is told, and then it alone is used.
+    // The new key is distributed first and then becomes the only key.
     third.wait("only the next key", || {
         let (count, key) = gossip_keys(third)?;
         (count == 1 && key != old.1).then_some(())
@@ -77,7 +77,7 @@ fn a_node_that_was_off_while_the_key_changed_and_the_manager_moved_comes_back() 
 }
 
 #[test]
-fn a_worker_starts_after_the_manager_that_it_joined_by_is_gone_for_good() {
+fn worker_restarts_after_its_original_manager_is_gone() {
     let mut cluster = Cluster::swarm(&["manager", "manager", "worker"]);
     cluster.nodes[3].wait("it has kept all managers", || {
         let known = cluster.nodes[3].api("/info")["Swarm"]["RemoteManagers"].as_array()?.len();

@@ -1,5 +1,5 @@
-//! Services of one network find and reach each other whatever nodes their tasks are on, and tasks are
-//! told who their clients are.
+//! Tests service discovery and connectivity across nodes, and that tasks receive the client's
+//! address.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -32,7 +32,7 @@ fn on(cluster: &Cluster, n: usize, name: &str, words: &[&str]) {
     cluster.nodes[0].wait_running(name, 1);
 }
 
-/// What a service's task has written once it says `end`.
+/// Waits until the service's log contains `end` and returns it.
 fn told(node: &Node, name: &str, end: &str) -> String {
     node.wait(&format!("{name} says {end}"), || {
         let said = node.skep(&["service", "logs", "--raw", name]);
@@ -41,7 +41,7 @@ fn told(node: &Node, name: &str, end: &str) -> String {
     })
 }
 
-/// Looks at every frame that passes between the machines until it is ended.
+/// Captures all frames between the hosts.
 pub(super) struct Wire {
     over: Arc<AtomicBool>,
     reader: Option<JoinHandle<(usize, BTreeSet<&'static str>)>>,
@@ -86,7 +86,7 @@ impl Wire {
         Self { over, reader: Some(reader) }
     }
 
-    /// How much has passed, and which of the words could be read.
+    /// Stops the capture. Returns the amount of traffic and the markers seen in plaintext.
     pub(super) fn end(mut self) -> (usize, BTreeSet<&'static str>) {
         self.over.store(true, Ordering::Relaxed);
         let reader = self.reader.take().expect("it is ended once");
@@ -145,7 +145,7 @@ fn a_service_is_found_by_name_from_another_node_and_not_from_another_network() {
 }
 
 #[test]
-fn a_task_on_another_node_is_told_its_client() {
+fn remote_task_receives_the_client_address() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     cluster.nodes[2].load_busybox("busybox:test");
@@ -167,7 +167,7 @@ fn a_task_on_another_node_is_told_its_client() {
         let said = first.command("sh").args(["-c", &ask]).output().expect("sh").stdout;
         Some(String::from_utf8_lossy(&said).into_owned()).filter(|line| !line.is_empty())
     });
-    // A port of the task's own node is no other one's, and shows the client without being told to.
+    // A host-mode port exists only on the task's node and preserves the client address by default.
     let publish = "mode=host,target=80,published=8082";
     on(&cluster, 2, "own", &[&["--publish", publish], &serve[..]].concat());
     first.wait("an answer", || first.get(&format!("{}:8082", address(2))));
@@ -179,7 +179,7 @@ fn a_task_on_another_node_is_told_its_client() {
     assert_eq!(words[5], "8081", "{line}");
 }
 
-/// The addresses of a service's tasks that run and are wanted, on the network `back`.
+/// The addresses on network `back` of the tasks whose actual and desired state is running.
 fn addresses(node: &Node, service: &str) -> BTreeSet<String> {
     let on_back = |place: &&Value| place["Network"]["Spec"]["Name"] == "back";
     let address = |task: &Value| {
@@ -193,7 +193,7 @@ fn addresses(node: &Node, service: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// What the resolver of a node says to the task there that asks for others.
+/// Resolves a name from the probe task on node `n`.
 fn resolved(cluster: &Cluster, n: usize, name: &str) -> Option<BTreeSet<String>> {
     let home = cluster.id(n);
     let askers = cluster.nodes[0].tasks("asker", "running");
@@ -207,9 +207,9 @@ fn resolved(cluster: &Cluster, n: usize, name: &str) -> Option<BTreeSet<String>>
     Some(said.lines().map(str::to_owned).collect())
 }
 
-/// moby#53141: after a node was away for a moment, names led to tasks that were no more.
+/// moby#53141: after a brief node outage, names resolved to tasks that no longer existed.
 #[test]
-fn after_a_node_was_cut_off_every_name_is_right_on_every_node() {
+fn dns_converges_after_a_partition() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     cluster.nodes.iter().for_each(|node| node.load_busybox("busybox:test"));

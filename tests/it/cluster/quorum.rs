@@ -1,11 +1,11 @@
-//! Which nodes there are: managers that are needed stay, who was removed or copied is told so, and labels.
+//! Tests membership: quorum protection, removed and cloned nodes, and node labels.
 
 use super::history::look;
 use super::{Cluster, address, homes};
 use crate::node::must;
 
 #[test]
-fn a_manager_that_is_needed_is_not_lost_by_a_command() {
+fn commands_cannot_break_quorum() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
     let ids = [cluster.id(0), cluster.id(1), cluster.id(2)];
@@ -29,7 +29,7 @@ fn a_manager_that_is_needed_is_not_lost_by_a_command() {
     let said = first.fails(&["node", "demote", &ids[1]]);
     let why = "can't remove member from the raft: this would result in a loss of quorum";
     assert!(said.err.contains(why), "{said:?}");
-    // The silent one is not needed.
+    // The unreachable manager is not needed for quorum.
     first.ok(&["node", "demote", &ids[2]]);
     first.wait("it may be removed", || {
         (first.skep(&["node", "rm", "--force", &ids[2]]).code == 0).then_some(())
@@ -38,7 +38,7 @@ fn a_manager_that_is_needed_is_not_lost_by_a_command() {
     assert!(said.err.contains("leaves 1 managers out of 2"), "{said:?}");
 
     first.ok(&["node", "demote", &ids[1]]);
-    // Whether its papers have come by then or not.
+    // This works whether or not its new credentials have arrived.
     second.wait("a worker leaves without force", || {
         (second.skep(&["leave"]).code == 0).then_some(())
     });
@@ -52,7 +52,7 @@ fn a_manager_that_is_needed_is_not_lost_by_a_command() {
 }
 
 #[test]
-fn a_manager_without_a_leader_tells_of_its_machine() {
+fn manager_without_a_leader_reports_local_info() {
     let mut cluster = Cluster::swarm(&["manager"]);
     cluster.nodes[1].kill_daemon();
     let node = &cluster.nodes[0];
@@ -65,13 +65,13 @@ fn a_manager_without_a_leader_tells_of_its_machine() {
 }
 
 #[test]
-fn a_node_that_was_removed_while_it_worked_stops_and_says_why() {
+fn removed_node_stops_and_reports_the_reason() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let there = cluster.id(1);
     let first = &cluster.nodes[0];
     first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "2", "skep/hello"]);
     first.wait_running("web", 2);
-    // What it runs goes on without its daemon.
+    // Its tasks keep running without the daemon.
     cluster.nodes[1].kill_daemon();
     let first = &cluster.nodes[0];
     first.ok(&["node", "rm", "--force", &there]);
@@ -97,13 +97,13 @@ fn a_node_that_was_removed_while_it_worked_stops_and_says_why() {
 }
 
 #[test]
-fn a_machine_whose_disk_is_a_copy_of_another_ones_is_told_so() {
+fn cloned_node_is_detected() {
     let mut cluster = Cluster::new(3);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     let token = cluster.nodes[0].ok(&["join-token", "-q", "worker"]);
     cluster.nodes[1].ok(&["join", "--token", &token, &address(0)]);
     cluster.wait_state(0, 1, "ready");
-    // As with a card that was copied after a board had joined.
+    // Simulates cloning an SD card after the board has joined.
     cluster.nodes[1].stop_daemon();
     cluster.nodes[2].stop_daemon();
     let (from, to) = (cluster.nodes[1].data_root(), cluster.nodes[2].data_root());

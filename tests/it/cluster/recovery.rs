@@ -1,4 +1,4 @@
-//! A lost majority: nothing is written without it, and one manager that is left goes on alone.
+//! Tests quorum loss: writes fail, and one surviving manager can force a new cluster.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ fn pids(node: &Node, service: &str, home: &str) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn one_manager_of_three_goes_on_alone_without_touching_a_container() {
+fn forced_recovery_keeps_containers_running() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
     let create = ["service", "create", "--detach", "--mode", "global", "--name"];
     let with = |name| [&create[..], &[name, "skep/hello"]].concat();
@@ -46,7 +46,7 @@ fn one_manager_of_three_goes_on_alone_without_touching_a_container() {
     let managers = first.ok(&["node", "ls", "--filter", "role=manager", "-q"]);
     assert_eq!(managers, own);
 
-    // One of the others is back after all: it is told what it is now.
+    // One of the lost managers returns and learns its new role.
     cluster.link(1, "up");
     cluster.nodes[1].start_daemon();
     let [first, second, _third] = &cluster.nodes[..] else { panic!("three nodes") };
@@ -60,7 +60,7 @@ fn one_manager_of_three_goes_on_alone_without_touching_a_container() {
         (running == 2).then_some(())
     });
 
-    // The other one is to be a manager again before it is back: its log of the old epoch is void.
+    // The other is promoted before it returns. Its log from the old epoch is invalid.
     cluster.nodes[0].ok(&["node", "promote", &third]);
     cluster.link(2, "up");
     cluster.nodes[2].start_daemon();
@@ -75,7 +75,7 @@ fn one_manager_of_three_goes_on_alone_without_touching_a_container() {
 }
 
 #[test]
-fn who_led_two_managers_follows_the_one_that_went_on_without_it() {
+fn old_leader_follows_the_recovered_manager() {
     let cluster = Cluster::swarm(&["manager"]);
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     first.ok(&["service", "create", "--detach", "--mode", "global", "--name", "web", "skep/hello"]);
@@ -83,7 +83,7 @@ fn who_led_two_managers_follows_the_one_that_went_on_without_it() {
     let other = cluster.id(0);
     let before = pids(first, "web", &other);
 
-    // Its daemon goes on all the time: it looks for a majority that there is not any more.
+    // Its daemon keeps running and waits for a quorum that no longer exists.
     cluster.link(0, "down");
     let leaderless = "does not have a leader";
     second.wait("it cannot decide alone", || {
@@ -100,9 +100,9 @@ fn who_led_two_managers_follows_the_one_that_went_on_without_it() {
     assert_eq!(pids(second, "web", &other), before, "its container is the same");
 }
 
-/// Only the link to one manager is cut: it goes on alone, and so do the others.
+/// One manager is partitioned and forces a new cluster, while the others keep their quorum.
 #[test]
-fn a_majority_that_was_given_up_while_it_ran_is_told_so() {
+fn live_quorum_is_notified_of_a_forced_recovery() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
     first.ok(&["service", "create", "--detach", "--mode", "global", "--name", "web", "skep/hello"]);
@@ -118,7 +118,7 @@ fn a_majority_that_was_given_up_while_it_ran_is_told_so() {
         (first.skep(&["node", "rm", "--force", &removed]).code == 0).then_some(())
     });
 
-    // The others decide, too, and have managers' certificates that are younger than all that.
+    // The others also commit writes, and get manager certificates issued after the recovery.
     let renewals = || second.daemon_log().matches("this node has a new certificate").count();
     let before = renewals();
     second.wait("the others have a leader", || {

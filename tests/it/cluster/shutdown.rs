@@ -1,4 +1,4 @@
-//! A machine that goes down in order: `skep system shutdown` is what its service manager calls.
+//! Tests graceful host shutdown, where the service manager calls `skep system shutdown`.
 
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
@@ -20,7 +20,7 @@ const SLOW: &str = "trap 'while [ -e /test/hold ]; do sleep 0.1; done; sleep 1; 
 /// Time budget for replacing the tasks of a node that shuts down: less than the heartbeat timeout.
 const REPLACEMENT: Duration = Duration::from_secs(9);
 
-/// Does not end on its signal.
+/// A script that ignores SIGTERM.
 const DEAF: &str = "trap '' TERM; while :; do sleep 0.1; done";
 
 /// The logs of all containers that were ever on a node.
@@ -54,7 +54,7 @@ fn create_slow(node: &Node) -> PathBuf {
 }
 
 #[test]
-fn who_goes_down_is_replaced_before_its_containers_have_ended() {
+fn tasks_are_replaced_before_containers_exit_on_shutdown() {
     let mut cluster = Cluster::swarm(&["worker", "worker"]);
     image(&cluster);
     let hold = create_slow(&cluster.nodes[0]);
@@ -107,7 +107,7 @@ fn who_goes_down_is_replaced_before_its_containers_have_ended() {
 }
 
 #[test]
-fn a_leader_that_goes_down_hands_over_first() {
+fn leader_transfers_leadership_before_shutdown() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     image(&cluster);
     let hold = create_slow(&cluster.nodes[0]);
@@ -130,7 +130,7 @@ fn a_leader_that_goes_down_hands_over_first() {
 }
 
 #[test]
-fn a_machine_alone_and_one_in_no_swarm_go_down_too() {
+fn shutdown_works_on_a_single_node_and_outside_a_swarm() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     let create = ["service", "create", "--detach", "--name", "slow", "--stop-grace-period", "30s"];
@@ -146,7 +146,7 @@ fn a_machine_alone_and_one_in_no_swarm_go_down_too() {
     assert!(!idle.daemon_has_ended(), "nothing runs there, and it may still be used");
 }
 
-/// Clients that ask one node all the time, each over a new connection.
+/// Continuous load on one node, with a new connection per request.
 struct Load(Child);
 
 impl Load {
@@ -156,7 +156,8 @@ impl Load {
         Self(ab.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ab"))
     }
 
-    /// Ends them; how many were answered. `ab` itself ends when a connection is refused or reset.
+    /// Stops the load and returns the number of responses. `ab` exits by itself if a connection is
+    /// refused or reset.
     fn finish(self) -> usize {
         let pid = Pid::from_raw(i32::try_from(self.0.id()).expect("pid"));
         kill(pid, Signal::SIGINT).expect("ab is there");
@@ -197,7 +198,7 @@ fn no_request_fails_while_tasks_leave_a_node_and_while_the_leader_goes_down() {
     }
 }
 
-/// An upgrade restarts one manager after the other, and users go on.
+/// An upgrade restarts the managers one by one while users run commands.
 #[test]
 fn no_command_fails_while_leadership_is_handed_over() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);

@@ -1,4 +1,4 @@
-//! Daemons that stand still and links that lose packets, none of them for long: no task moves.
+//! Tests that brief daemon pauses and packet loss do not reschedule tasks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use super::history::look;
 use crate::node::{Node, must};
 
 #[test]
-fn a_daemon_that_stands_still_and_a_bad_link_move_no_task() {
+fn paused_daemon_and_lossy_link_move_no_task() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let [first, second, _third] = &cluster.nodes[..] else { panic!("three nodes") };
     first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "6", "skep/hello"]);
@@ -46,7 +46,7 @@ fn a_daemon_that_stands_still_and_a_bad_link_move_no_task() {
 }
 
 #[test]
-fn a_daemon_that_is_away_for_seconds_and_a_machine_that_is_slow_move_no_task() {
+fn short_daemon_outage_and_slow_host_move_no_task() {
     let mut cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "6", "skep/hello"]);
@@ -58,7 +58,7 @@ fn a_daemon_that_is_away_for_seconds_and_a_machine_that_is_slow_move_no_task() {
     let slow = Pid::from_raw(cluster.nodes[2].daemon_pid());
     cluster.nodes[1].kill_daemon();
     let noted = Instant::now();
-    // It has the rest of ten seconds to start and to be heard.
+    // The daemon has the rest of the ten seconds to start and send a heartbeat.
     while noted.elapsed() < Duration::from_secs(3) {
         kill(slow, Signal::SIGSTOP).expect("stop");
         thread::sleep(Duration::from_millis(270));
@@ -74,7 +74,7 @@ fn a_daemon_that_is_away_for_seconds_and_a_machine_that_is_slow_move_no_task() {
 }
 
 #[test]
-fn a_leader_that_stands_still_holds_nobody_for_down() {
+fn paused_leader_marks_no_node_down() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];
     first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "6", "skep/hello"]);
@@ -84,10 +84,10 @@ fn a_leader_that_stands_still_holds_nobody_for_down() {
     let before = ids(first.wait_running("web", 6));
     let pid = Pid::from_raw(first.daemon_pid());
     kill(pid, Signal::SIGSTOP).expect("stop");
-    // Nobody can tell anything of it meanwhile.
+    // The leader cannot be queried during the pause.
     thread::sleep(Duration::from_secs(5));
     kill(pid, Signal::SIGCONT).expect("go on");
-    // Each node is spoken with again when it runs one more.
+    // A new task running on every node shows that all sessions work again.
     first.ok(&["service", "create", "-d", "--name", "all", "--mode", "global", "skep/hello"]);
     first.wait_running("all", 3);
     assert_eq!(ids(first.wait_running("web", 6)), before, "no task was replaced");

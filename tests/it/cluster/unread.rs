@@ -1,4 +1,5 @@
-//! A worker whose records cannot be read: what runs there the leader knows.
+//! Tests a worker with unreadable task records, which must rely on the leader to identify its
+//! containers.
 
 use skep::host::disk::ledger;
 use skep::model::wire::Kind;
@@ -7,7 +8,7 @@ use super::Cluster;
 use crate::service::task_pid;
 
 #[test]
-fn what_runs_without_a_record_goes_on_until_the_leader_says_what_it_is() {
+fn unrecorded_containers_run_until_the_leader_identifies_them() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let there = format!("node.id=={}", cluster.id(1));
     let create = ["service", "create", "-q", "-d", "--name", "web", "-p", "8080:80"];

@@ -1,8 +1,7 @@
 //! The log under crashes, full disks and failed syncs, at every call that changes the disk.
 //!
 //! A script of random appends, snapshots, compactions and restarts runs against [`MemDisk`] and a
-//! model. Whatever happens, opening must give a state in which nothing acknowledged is missing and
-//! nothing is there that was never asked for.
+//! model. Recovery must keep every acknowledged write and contain nothing that was never written.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -50,7 +49,7 @@ impl Model {
         self.snapshots.last().copied().unwrap_or_default()
     }
 
-    /// Why `found` is not this state, if it is not.
+    /// Describes how `found` differs from this state, if it does.
     pub(super) fn difference(&self, found: &Recovered) -> Option<String> {
         let place = found.snapshot.as_ref().map_or((0, 0), |s| (s.index, s.term));
         if place != self.newest_snapshot() {
@@ -83,7 +82,7 @@ pub(super) fn store(place: (u64, u64)) -> Vec<u8> {
     format!("the store at {place:?} ").repeat(20).into_bytes()
 }
 
-/// One thing that is done to a log.
+/// One operation on the log.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Append(Vec<LogRecord>),
@@ -102,7 +101,7 @@ pub(super) fn script(seed: u64, steps: usize) -> Vec<Step> {
             0 => Step::Reopen,
             1 => Step::Compact,
             2 => {
-                // Of the own log, or one that the leader sent and that is ahead of it.
+                // Either a local snapshot, or one from the leader that is ahead of the log.
                 let index = model.newest_snapshot().0 + 1 + rng.below(6);
                 let own = model.entries.get(&index).map(|entry| entry.term);
                 let term = own.unwrap_or(model.last.1.max(1));
@@ -153,7 +152,7 @@ pub(super) fn open(disk: &MemDisk) -> Result<(Wal<MemDisk>, Recovered), String> 
     })
 }
 
-/// Runs the script until the disk stops. The states that a restart may find: the last is newest.
+/// Runs the script until the disk fails. Returns the states that recovery may find, newest last.
 pub(super) fn run(disk: &MemDisk, script: &[Step]) -> Vec<Model> {
     let mut model = Model::default();
     let Ok((mut wal, _)) = open(disk) else { return vec![model] };
@@ -185,7 +184,7 @@ pub(super) fn run(disk: &MemDisk, script: &[Step]) -> Vec<Model> {
     vec![model]
 }
 
-/// Opens what a crash left, checks it, writes on and checks that too.
+/// Recovers the log after a crash, checks it, appends to it and checks it again.
 fn check_survivor(disk: &MemDisk, allowed: &[Model]) -> Result<(), String> {
     let (mut wal, found) = open(disk)?;
     let differences: Vec<_> = allowed.iter().map(|model| model.difference(&found)).collect();
@@ -306,7 +305,7 @@ fn a_second_crash_while_starting_again_loses_nothing_either() {
 }
 
 #[test]
-fn a_full_disk_refuses_acknowledges_nothing_and_passes() {
+fn full_disk_rejects_writes_and_recovers() {
     for seed in seeds(4) {
         let script = script(seed, 30);
         let whole = MemDisk::new(seed);
@@ -319,7 +318,7 @@ fn a_full_disk_refuses_acknowledges_nothing_and_passes() {
             let mut model = Model::default();
             let (mut wal, _) = open(&disk).unwrap();
             for step in &script {
-                // Whoever is refused asks again, until there is room.
+                // Retry the rejected write until there is space.
                 for attempt in 0.. {
                     assert!(attempt < 5, "SEED={seed}: still full, from call {call} on");
                     let done = match step {
@@ -333,7 +332,7 @@ fn a_full_disk_refuses_acknowledges_nothing_and_passes() {
                         Err(error) => assert!(error.is_full(), "SEED={seed}: {error}"),
                     }
                     let (_, found) = open(&disk.survivor(Leaves::Some, call)).unwrap();
-                    // A refused snapshot may be found: it tells what is committed anyway.
+                    // Recovery may find a rejected snapshot, which only holds committed state.
                     let mut with_snapshot = model.clone();
                     if let Step::Snapshot(place) = step {
                         with_snapshot.save_snapshot(*place);
@@ -367,7 +366,7 @@ fn after_a_failed_sync_the_log_is_closed_until_it_is_opened_again() {
             let disk = MemDisk::new(seed);
             disk.fail_at(call, Fault::Broken);
             let allowed = run(&disk, &script);
-            // The process ends and starts again on the same kernel, or the power goes.
+            // Simulates either a process restart or a power cut.
             for leaves in [Leaves::Nothing, Leaves::Some] {
                 let survivor = disk.survivor(leaves, seed ^ call);
                 if let Err(wrong) = check_survivor(&survivor, &allowed) {
@@ -384,7 +383,7 @@ fn after_a_failed_sync_the_log_is_closed_until_it_is_opened_again() {
 }
 
 #[test]
-fn a_closed_log_says_so() {
+fn closed_log_returns_an_error() {
     let disk = MemDisk::new(1);
     let (mut wal, _) = open(&disk).unwrap();
     let entry = |index| LogRecord::Entry(Entry { term: 1, index, data: vec![] });
@@ -399,7 +398,7 @@ fn a_closed_log_says_so() {
 }
 
 #[test]
-fn a_number_that_sealed_anything_never_seals_again() {
+fn nonces_are_never_reused() {
     let disk = MemDisk::new(1);
     let (mut wal, _) = open(&disk).unwrap();
     let entry = |index| LogRecord::Entry(Entry { term: 1, index, data: vec![0; 100] });
@@ -416,10 +415,10 @@ fn a_number_that_sealed_anything_never_seals_again() {
 }
 
 #[test]
-fn a_new_log_is_in_doubt_until_it_is_told_to_be_whole() {
+fn new_log_is_possibly_truncated_until_marked_complete() {
     let disk = MemDisk::new(1);
     let (mut wal, found) = open(&disk).unwrap();
-    // This node may have been a manager before, and have acknowledged what is not here any more.
+    // This node may have been a manager before and acknowledged entries that are now lost.
     assert_eq!(found.doubt, Some(0));
     let entry = |index| LogRecord::Entry(Entry { term: 1, index, data: vec![] });
     wal.append(&[entry(1)]).unwrap();

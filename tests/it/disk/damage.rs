@@ -1,7 +1,7 @@
-//! The log with one bit flipped, or a file cut short or gone, at every place.
+//! Tests log recovery with a flipped bit, a truncated file or a missing file, at every position.
 //!
-//! It starts in a state that its bytes prove, and says what it left out; or it refuses and names
-//! the file. It never starts in a state that was not.
+//! The log must either recover a verified state and report what it dropped, or fail and name the
+//! file. It must never recover a state that did not exist.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -62,13 +62,13 @@ fn is_newest_segment(files: &Files, path: &Path) -> bool {
     segments(files).last() == Some(&path)
 }
 
-/// What opening changed files must be: an error that names `path`, the whole state, or (only where
-/// `path` is the newest segment) an earlier state with a word about it.
+/// The allowed results of opening damaged files: an error that names `path`, the complete state, or
+/// (only if `path` is the newest segment) an earlier state with a warning.
 struct Verdict<'a> {
     files: &'a Files,
     states: &'a [Model],
-    /// The file was cut, not changed: exactly between two frames that leaves no trace, and any
-    /// number of frames may be missing.
+    /// The file was truncated. Truncation at a frame boundary is undetectable, and any number of
+    /// frames may be missing.
     silent_prefix: bool,
 }
 
@@ -121,7 +121,8 @@ impl Verdict<'_> {
         }
     }
 
-    /// What was found is what the next opening finds, with what was appended; a cut stays told.
+    /// Checks that the next open finds the recovered state plus new appends, and still reports the
+    /// truncation.
     fn goes_on(
         &self,
         disk: &MemDisk,
@@ -222,7 +223,7 @@ fn a_missing_segment_is_named_and_a_missing_first_one_is_noticed() {
 #[test]
 fn frames_cannot_be_swapped_repeated_or_carried_to_another_segment() {
     let disk = MemDisk::new(1);
-    // Frames of one length each that may follow each other in any number: only their chain tells.
+    // Equal-length frames that are valid in any order, so only the chain can detect tampering.
     let steps: Vec<_> = (1..=4).map(|term| Step::Append(vec![hard_state(term, 0)])).collect();
     run(&disk, &steps);
     let files = disk.files();
@@ -254,7 +255,7 @@ fn frames_cannot_be_swapped_repeated_or_carried_to_another_segment() {
     }
 }
 
-/// Numbers of frames begin anew in each file: under one salt the same key would seal twice.
+/// Frame numbers restart in each file, so a shared salt would reuse a key and nonce.
 #[test]
 fn every_segment_and_every_snapshot_has_a_salt_of_its_own() {
     let disk = MemDisk::new(1);
@@ -309,7 +310,8 @@ fn a_damaged_snapshot_that_nothing_replaces_is_an_error() {
     let disk = MemDisk::new(1);
     let steps = [
         Step::Append(vec![entry(1, 1)]),
-        // From the leader: the log goes on behind it, and nothing older reaches it.
+        // A snapshot from the leader. The log continues after it and has no older entries that
+        // reach it.
         Step::Snapshot((7, 2)),
         Step::Append(vec![entry(8, 2)]),
     ];

@@ -1,4 +1,4 @@
-//! Durable state on real file systems: a disk that is really full, a process that is really killed.
+//! Tests durability on real file systems, with a full disk and killed processes.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -38,7 +38,7 @@ fn on_small_tmpfs(dir: &Path, options: &str, body: impl FnOnce() + Send) {
 }
 
 #[test]
-fn a_really_full_disk_refuses_and_passes() {
+fn full_tmpfs_rejects_writes_and_recovers() {
     let dir = TempDir::new();
     on_small_tmpfs(&dir.0, "size=5m,mode=0700", || {
         let key = load_or_create_key(&dir.0).unwrap();
@@ -55,7 +55,7 @@ fn a_really_full_disk_refuses_and_passes() {
         };
         assert!(last >= 10, "{last} entries fit");
         assert!(error.is_full() && error.to_string().contains("no space left for the log"));
-        // The reserve is there for what makes room, and only for that.
+        // The reserve is only for operations that free space.
         assert_eq!(wal.reserve(), RESERVE_BYTES);
         let before = last;
         while wal.append_urgent(&[entry(last + 1, 100_000)]).is_ok() {
@@ -92,8 +92,8 @@ fn a_really_full_disk_refuses_and_passes() {
     });
 }
 
-/// What the killed process does, over and over: appends with restarts, snapshots and state files.
-/// Every step is told on standard output only after it was acknowledged.
+/// The child process that gets killed. It loops over appends, restarts, snapshots and state file
+/// writes, and prints each step only after it is acknowledged.
 #[test]
 #[ignore = "the process that the test below starts and kills"]
 fn killed_child() {
@@ -178,7 +178,7 @@ fn one_daemon_per_data_root() {
 }
 
 #[test]
-fn roots_are_made_for_their_owner_alone_and_bad_places_are_refused() {
+fn roots_are_private_and_invalid_paths_are_rejected() {
     let dir = TempDir::new();
     let root = DataRoot::prepare(&dir.0.join("lib/skep")).unwrap();
     let exec = ExecRoot::prepare(&dir.0.join("run/skep")).unwrap();
@@ -205,7 +205,7 @@ fn roots_are_made_for_their_owner_alone_and_bad_places_are_refused() {
 }
 
 #[test]
-fn the_key_is_private_and_never_made_anew_beside_a_log() {
+fn key_is_private_and_not_regenerated_if_a_log_exists() {
     let dir = TempDir::new();
     let key = load_or_create_key(&dir.0).unwrap();
     let file = dir.0.join("log.key");
