@@ -1,10 +1,10 @@
-//! Flags of `service create` as the container has them in the end.
+//! Checks the effect of `service create` flags on the running container.
 
 use std::process::Command;
 
 use crate::node::Node;
 
-/// What a container tells of itself.
+/// Prints the container's settings from the inside.
 const SCRIPT: &str = "id; echo host $(hostname); echo A=$A; pwd; echo files $(ulimit -n); \
     echo ports $(cat /proc/sys/net/ipv4/ip_unprivileged_port_start); \
     echo shell $$; busybox touch /x 2>&1; touch /scratch/x && echo scratch; \
@@ -12,7 +12,7 @@ const SCRIPT: &str = "id; echo host $(hostname); echo A=$A; pwd; echo files $(ul
     busybox head -c 3 /dev/mine | busybox wc -c; echo end; sleep 1000";
 
 #[test]
-fn a_container_is_what_its_flags_say() {
+fn flags_are_applied_to_the_container() {
     let node = Node::swarm();
     node.load_busybox("busybox:1");
     let flags = "--name all --hostname h{{.Task.Slot}} --user app --group video --env A=b \
@@ -36,7 +36,7 @@ fn a_container_is_what_its_flags_say() {
         "ports 7",
         "touch: /x: Read-only file system",
         "scratch",
-        // Docker's own, with NET_ADMIN and without CHOWN.
+        // Docker's default capabilities, plus NET_ADMIN, minus CHOWN.
         "CapBnd:\t00000000a80435fa",
         "192.0.2.7\tdb",
         "nameserver 192.0.2.9",
@@ -102,7 +102,7 @@ fn the_options_of_docker_run_are_set_shown_and_removed() {
 }
 
 #[test]
-fn a_port_that_nobody_named_is_chosen_and_told() {
+fn unspecified_published_port_is_assigned_and_listed() {
     let node = Node::swarm();
     let create = ["service", "create", "-q", "-d", "--name"];
     node.ok(&[&create[..], &["every", "--publish", "80", "skep/hello"]].concat());
@@ -121,7 +121,7 @@ fn a_port_that_nobody_named_is_chosen_and_told() {
 }
 
 #[test]
-fn a_resource_that_only_users_know_is_given_once() {
+fn generic_resource_is_assigned_to_one_task_at_a_time() {
     let flags = ["--node-generic-resource", "cam=front", "--node-generic-resource=ssd=2"];
     let node = Node::start_with(&flags);
     node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
@@ -151,7 +151,7 @@ fn a_resource_that_only_users_know_is_given_once() {
     assert_eq!(told("two"), "front");
 }
 
-/// A device of this machine for as long as the test runs.
+/// A device node on the host, removed on drop.
 struct Plugged(String);
 
 impl Plugged {
@@ -170,7 +170,7 @@ impl Drop for Plugged {
 }
 
 #[test]
-fn a_device_that_is_plugged_in_later_is_found_and_missed_again() {
+fn scheduling_follows_device_hotplug() {
     let node = Node::swarm();
     let path = format!("/dev/skep-test-{}", std::process::id());
     let create = ["service", "create", "-q", "-d", "--name", "cam", "--device", &path];

@@ -1,5 +1,5 @@
-//! Gossip over real datagrams. Each test is a network of its own: a thread in a fresh namespace,
-//! whose members have loopback addresses.
+//! Tests gossip over real UDP. Each test runs on a thread in a new network namespace, and members
+//! use loopback addresses.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,10 +20,10 @@ use skep::host::gossip::{
 mod hostile;
 
 const CLUSTER: &str = "swarm";
-/// A death is seen by all within this: up to 4 s with the detector's settings, and the machine's
-/// noise.
+/// Time for all members to detect a failure: up to 4 s with the detector's settings, plus a margin
+/// for host load.
 const DEAD_WITHIN: Duration = Duration::from_secs(20);
-/// Anything else that takes a few rounds of half a second, on a busy machine too.
+/// Timeout for anything else that takes a few 500 ms rounds, even on a busy host.
 const SOON: Duration = Duration::from_secs(30);
 
 struct Bed {
@@ -39,7 +39,7 @@ impl Drop for Bed {
     }
 }
 
-/// Runs the test in a network of its own.
+/// Runs the test in its own network namespace.
 fn network(test: impl FnOnce(&mut Bed) + Send) {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     assert!(nix::unistd::geteuid().is_root(), "the integration tests need root");
@@ -93,7 +93,7 @@ impl Bed {
         }
     }
 
-    /// Starts a member that asks the first one.
+    /// Starts a member with the first member as its seed.
     fn start(&mut self, host: u8) {
         let gossip = Gossip::start(self.config(host, &[1]), keys(1, None)).unwrap();
         gossip.set("host", &host.to_string()).unwrap();
@@ -146,7 +146,7 @@ impl Bed {
         start.elapsed()
     }
 
-    /// Holds for as long as `span`.
+    /// Asserts that the condition holds throughout `span`.
     #[track_caller]
     fn holds(&self, what: &str, span: Duration, holds: impl Fn(&Self) -> bool) {
         let start = Instant::now();
@@ -162,7 +162,8 @@ fn a_life_of(count: u8) {
         bed.start_all(count);
         assert_eq!(bed.member(1, 2).unwrap().generation, 1);
 
-        // A value reaches all, is changed and taken away; who waits is told.
+        // Setting, changing and removing a value propagates to all members and notifies
+        // subscribers.
         let changes = bed.nodes[&1].changes();
         while changes.try_recv().is_ok() {}
         bed.nodes[&count].set("load", "7").unwrap();
@@ -176,14 +177,14 @@ fn a_life_of(count: u8) {
             }
         };
         bed.wait("the value is there", SOON, seen(Some("7")));
-        // What is there is to be seen a moment before.
+        // The value becomes visible slightly before the notification.
         bed.wait("who waits is told", SOON, |_| changes.try_recv().is_ok());
         bed.nodes[&count].set("load", "8").unwrap();
         bed.wait("the value is another", SOON, seen(Some("8")));
         bed.nodes[&count].remove("load");
         bed.wait("the value is gone", SOON, seen(None));
 
-        // One dies and is seen dead, by all: its heart stands still, and another one's goes on.
+        // All members detect a stopped member. Its heartbeat stops while a live member's advances.
         bed.nodes.remove(&2).unwrap().stop();
         bed.wait("it is seen dead", DEAD_WITHIN, |bed| {
             bed.nodes.keys().all(|of| !bed.member(*of, 2).unwrap().alive)
@@ -197,7 +198,7 @@ fn a_life_of(count: u8) {
         assert_eq!(heard(bed), last, "the heart of who is dead");
         bed.wait("the heart of who is alive", SOON, |bed| beat(bed) > before);
 
-        // It comes back as a new start, and counts once.
+        // The member rejoins with a new generation and is listed once.
         bed.start(2);
         bed.wait("it is back", SOON, Bed::all_see_all);
         assert!(
@@ -210,7 +211,7 @@ fn a_life_of(count: u8) {
     });
 }
 
-/// Runs tests that mostly wait beside each other.
+/// Runs tests concurrently, since they mostly wait.
 fn together(tests: &[fn()]) {
     thread::scope(|scope| {
         let running: Vec<_> = tests.iter().map(|test| scope.spawn(test)).collect();
@@ -221,7 +222,7 @@ fn together(tests: &[fn()]) {
 }
 
 #[test]
-fn members_live_and_die_but_not_of_loss() {
+fn failures_are_detected_and_packet_loss_is_tolerated() {
     together(&[|| a_life_of(3), || a_life_of(5), nobody_dies_of_ten_percent_loss]);
 }
 
@@ -237,13 +238,13 @@ fn nobody_dies_of_ten_percent_loss() {
             bed.nodes.values().all(|gossip| gossip.members().iter().all(|member| member.alive))
         });
         assert_eq!(bed.member(5, 3).unwrap().values["late"], "1");
-        // What is lost is not what is forged.
+        // Packet loss does not count as forged or malformed packets.
         assert_eq!(bed.count(Counter::Forged) + bed.count(Counter::Malformed), 0);
     });
 }
 
 #[test]
-fn who_has_another_key_or_cluster_is_not_there() {
+fn member_with_wrong_key_or_cluster_is_ignored() {
     network(|bed| {
         bed.start_all(2);
         let wrong = Keys { seal: Key { number: 1, secret: [9; 32] }, also: None };
@@ -263,7 +264,7 @@ fn who_has_another_key_or_cluster_is_not_there() {
 }
 
 #[test]
-fn a_rotation_under_way_takes_nobody_out() {
+fn key_rotation_keeps_all_members_alive() {
     network(|bed| {
         bed.start_all(3);
         let steps = [keys(1, Some(2)), keys(2, Some(1)), keys(2, Some(3)), keys(3, Some(2))];
@@ -272,7 +273,7 @@ fn a_rotation_under_way_takes_nobody_out() {
                 bed.nodes[&host].rotate(step.clone());
                 bed.holds("all are alive", Duration::from_millis(150), Bed::all_see_all);
             }
-            // A host puts its keys in use before it tells what was set after them.
+            // A member applies new keys before it sends values that were set after them.
             let number = number.to_string();
             for gossip in bed.nodes.values() {
                 gossip.set("step", &number).unwrap();
@@ -287,7 +288,7 @@ fn a_rotation_under_way_takes_nobody_out() {
             bed.member(3, 1).unwrap().values.contains_key("sealed")
         });
         assert_eq!(bed.count(Counter::UnknownKey) + bed.count(Counter::Forged), 0);
-        // Who is not told of the next one is out: what it says is not opened.
+        // A member that misses the next key is excluded: its messages cannot be decrypted.
         for host in [1, 2] {
             bed.nodes[&host].rotate(keys(4, None));
         }
@@ -305,7 +306,7 @@ fn a_rotation_under_way_takes_nobody_out() {
 }
 
 #[test]
-fn what_cannot_be_set_is_refused() {
+fn invalid_values_and_configs_are_rejected() {
     network(|bed| {
         bed.start(1);
         let gossip = &bed.nodes[&1];
@@ -338,7 +339,7 @@ fn what_cannot_be_set_is_refused() {
         let nobody = config(&|config| config.node = "a b".into());
         assert!(matches!(nobody, StartError::Config(_)), "{nobody}");
 
-        // A state as large as it may be reaches another member, in parts.
+        // A state of maximum size reaches another member in chunks.
         bed.start(2);
         bed.wait("it is all there", SOON, |bed| {
             bed.member(2, 1).is_some_and(|member| {
@@ -349,7 +350,7 @@ fn what_cannot_be_set_is_refused() {
 }
 
 #[test]
-fn who_is_not_admitted_is_not_told() {
+fn unadmitted_member_is_not_listed() {
     network(|bed| {
         bed.start_all(3);
         let only = |hosts: &[u8]| Nodes::Only(hosts.iter().copied().map(name).collect());
@@ -362,7 +363,7 @@ fn who_is_not_admitted_is_not_told() {
 }
 
 #[test]
-fn those_who_know_nobody_find_each_other_when_one_is_told_where() {
+fn members_without_seeds_connect_when_given_addresses() {
     network(|bed| {
         for host in [1, 2] {
             let gossip = Gossip::start(bed.config(host, &[]), keys(1, None)).unwrap();

@@ -1,11 +1,11 @@
-//! Health checks from the command line to the container.
+//! End-to-end tests of health checks.
 
 use std::path::PathBuf;
 
 use crate::busybox::busybox_archive_with;
 use crate::node::{Node, process_with};
 
-/// Where a task's file system is seen from outside.
+/// Returns the host path of a task's root file system.
 fn root_of(node: &Node, task: &serde_json::Value) -> PathBuf {
     let id = task["ID"].as_str().expect("an id");
     node.exec_root().join("tasks").join(id).join("rootfs")
@@ -21,7 +21,7 @@ fn err_of(task: &serde_json::Value) -> String {
 }
 
 #[test]
-fn a_task_runs_and_serves_once_it_is_healthy_and_is_replaced_when_it_is_not() {
+fn task_serves_when_healthy_and_is_replaced_when_unhealthy() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     let check = [
@@ -62,7 +62,7 @@ fn a_task_runs_and_serves_once_it_is_healthy_and_is_replaced_when_it_is_not() {
 }
 
 #[test]
-fn a_probe_that_hangs_is_no_good_and_none_is_left_by_a_daemon_that_died() {
+fn hung_probe_fails_and_orphaned_probes_are_killed() {
     let mut node = Node::swarm();
     node.load_busybox("busybox:test");
     let hangs = |seconds: &'static str| ["--health-cmd", seconds, "--health-interval", "1s"];
@@ -90,10 +90,10 @@ fn a_probe_that_hangs_is_no_good_and_none_is_left_by_a_daemon_that_died() {
 }
 
 #[test]
-fn probes_that_hang_hold_up_nobody_else() {
+fn hung_probes_do_not_block_other_tasks() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
-    // More than start at once.
+    // More replicas than can start concurrently.
     let hang = [
         "--replicas",
         "8",
@@ -134,7 +134,7 @@ fn the_images_check_is_run_unless_it_is_turned_off_or_replaced() {
 }
 
 #[test]
-fn an_update_waits_until_what_it_started_is_healthy() {
+fn update_waits_for_new_task_to_be_healthy() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     let flags = [

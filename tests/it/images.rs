@@ -1,5 +1,5 @@
-//! Images with the real thing: Debian's registry on loopback, umoci and skopeo as independent
-//! writers, and archives made by hand that no honest writer makes.
+//! Tests the image store against Debian's registry on loopback, images written by umoci and skopeo,
+//! and hand-built malformed archives.
 
 mod archive;
 mod crash;
@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep::host::images::{ImageStore, Limits, Platform, RegistryConfig};
 
-/// A directory that goes with its owner.
+/// A temporary directory, removed on drop.
 struct Dir(PathBuf);
 
 impl Dir {
@@ -69,7 +69,7 @@ fn open(root: &Path) -> ImageStore {
     ImageStore::open(root, Platform::host(), config()).unwrap()
 }
 
-/// An OCI layout `layout:latest` of two layers, made by umoci of Debian's static busybox.
+/// Builds a two-layer OCI layout `layout:latest` with umoci from Debian's static busybox.
 fn busybox_layout(dir: &Dir) -> String {
     let layout = dir.path("layout").display().to_string();
     let image = format!("{layout}:latest");
@@ -109,7 +109,7 @@ fn busybox_layout(dir: &Dir) -> String {
     image
 }
 
-/// Every file below a store with its size; what a failed operation must not change.
+/// Lists every file in a store with its size. A failed operation must not change this list.
 fn inventory(root: &Path) -> BTreeMap<PathBuf, u64> {
     let mut found = BTreeMap::new();
     let mut pending = vec![root.to_owned()];

@@ -1,11 +1,11 @@
-//! What lists of images and volumes are narrowed down to, and pulls for a platform.
+//! Tests image and volume list filters, and `pull --platform`.
 
 use crate::node::Node;
 
 #[test]
 fn images_and_volumes_are_filtered() {
     let node = Node::swarm();
-    // Made on the first day of 2020.
+    // This image's creation date is 2020-01-01.
     node.load_busybox("busybox:test");
     node.ok(&["pull", "-q", "skep/hello"]);
     let images = |filters: &[&str]| {
@@ -57,7 +57,7 @@ fn images_and_volumes_are_filtered() {
     }
     assert!(node.fails(&["volume", "ls", "-f", "dangling=x"]).err.contains("dangling=[x]"));
 
-    // An image that is not used, and was not made before the bound, is spared.
+    // An unused image is kept unless it was created before the cutoff.
     assert!(
         !node.ok(&["image", "prune", "-af", "--filter", "until=1577836800"]).contains("eleted")
     );

@@ -1,4 +1,4 @@
-//! `check`, `upgrade` and `uninstall` on a machine whose daemon `skep init` has started.
+//! Tests `check`, `upgrade` and `uninstall` on a host whose daemon was started by `skep init`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::cluster::{Cluster, address};
 use crate::node::{Node, SKEP, Said, must};
 
-/// A machine with a program of its own and no daemon.
+/// Returns a node with its own copy of the binary and no running daemon.
 fn machine() -> (Node, PathBuf) {
     let mut node = Node::start();
     node.stop_daemon();
@@ -17,7 +17,7 @@ fn machine() -> (Node, PathBuf) {
     (node, program)
 }
 
-/// Runs a program on the machine for a daemon with this data root.
+/// Runs a program on the node with this `--data-root`.
 fn run(node: &Node, program: &Path, args: &[&str], data_root: &Path) -> Said {
     let mut command = node.command(program);
     command.args(args).arg("--data-root").arg(data_root);
@@ -32,7 +32,7 @@ fn init(node: &Node, program: &Path, data_root: &Path) -> Said {
     run(node, program, &words, data_root)
 }
 
-/// A shell script that is a program, written by a process of its own: nobody holds it open.
+/// Writes an executable shell script from a separate process, so that nothing holds the file open.
 pub(crate) fn script(node: &Node, path: &Path, text: &str) {
     let write = "printf '#!/bin/sh\\n%s\\n' \"$1\" >\"$0\" && chmod +x \"$0\"";
     must(node.command("sh").args(["-c", write]).arg(path).arg(text));
@@ -48,7 +48,7 @@ fn daemon(node: &Node) -> String {
 }
 
 #[test]
-fn what_is_missing_is_told_before_anything_is_changed() {
+fn missing_prerequisites_are_reported_before_any_change() {
     let (node, program) = machine();
     let fresh = node.dir.join("fresh");
     let good = run(&node, &program, &["check"], &fresh);
@@ -81,7 +81,7 @@ fn what_is_missing_is_told_before_anything_is_changed() {
                 .unwrap()
                 .all(|it| { !it.unwrap().file_name().to_string_lossy().starts_with(".skep") })
     );
-    // Mount namespaces in which there is no nft, or no runc.
+    // Hide nft or runc in a mount namespace.
     for (tool, advice) in [("nft", "apt install nftables"), ("runc", "install the package runc")] {
         let hidden = "mount --bind /dev/null \"$(command -v \"$1\")\" && exec \"$0\" check";
         let mut check = node.command("unshare");
@@ -89,14 +89,14 @@ fn what_is_missing_is_told_before_anything_is_changed() {
         let said = Said::of(check.output().unwrap());
         assert!(said.code == 1 && said.out.contains(advice), "{tool}: {said:?}");
     }
-    // One that works and has holes is named with them.
+    // A working but vulnerable runc is reported with its CVEs.
     script(&node, &node.dir.join("bin/runc"), "echo runc version 1.1.5");
     let poor = run(&node, &program, &["check"], &fresh);
     assert!(poor.code == 0 && poor.out.contains("CVE-"), "{poor:?}");
 }
 
 #[test]
-fn a_second_machine_needs_the_file_and_one_join() {
+fn second_host_needs_only_the_binary_and_join() {
     let (second, program) = machine();
     let cluster = Cluster::of(vec![Node::start(), second]);
     let [first, second] = &cluster.nodes[..] else { panic!("two machines") };
@@ -113,7 +113,7 @@ fn a_second_machine_needs_the_file_and_one_join() {
 }
 
 #[test]
-fn an_upgrade_keeps_what_runs_and_a_bad_one_is_taken_back() {
+fn upgrade_keeps_tasks_running_and_rolls_back_on_failure() {
     let (node, program) = machine();
     let data = node.data_root();
     let begun = init(&node, &program, &data);
@@ -134,7 +134,7 @@ fn an_upgrade_keeps_what_runs_and_a_bad_one_is_taken_back() {
     answers();
 
     let bad = node.dir.join("bad");
-    // Its user's terminal closes just then, which must not leave the machine without a daemon.
+    // The user's terminal closes at that moment, which must not leave the host without a daemon.
     let ends = "kill -HUP $PPID; kill -INT $PPID; kill -TERM $PPID; echo no good >&2; exit 1";
     let queries = "--version) echo skep version 9;; --feature-level) echo 9;;";
     let text = format!("case $1 in {queries} *) {ends};; esac");
@@ -171,7 +171,7 @@ fn an_uninstall_that_cannot_be_done_changes_nothing() {
 }
 
 #[test]
-fn an_uninstall_says_what_the_swarm_loses_and_leaves_what_others_need() {
+fn uninstall_warns_of_data_loss_and_keeps_a_shared_binary() {
     let (node, program) = machine();
     let data = node.data_root();
     let begun = init(&node, &program, &data);
@@ -193,7 +193,7 @@ fn an_uninstall_says_what_the_swarm_loses_and_leaves_what_others_need() {
 }
 
 #[test]
-fn a_swarm_whose_disk_comes_late_is_not_taken_for_an_old_one() {
+fn init_and_join_are_refused_after_late_data_root_mount() {
     let mut node = Node::swarm();
     let id = node.ok(&["info", "--format", "{{.Swarm.NodeID}}"]);
     node.stop_daemon();
@@ -213,7 +213,7 @@ fn a_swarm_whose_disk_comes_late_is_not_taken_for_an_old_one() {
     must(node.command("umount").arg(&data));
 }
 
-/// The form is right, and no more.
+/// A well-formed but otherwise invalid token.
 const TOKEN: &str =
     "SWMTKN-1-3pu6hszjas19xyp7ghgosyx9k8atbfcr8p2is99znpy26u2lkl-1awxwuwd3z9j1z3puu7rcgdbx";
 
@@ -231,7 +231,7 @@ fn a_node_whose_daemon_cannot_start_is_uninstalled_by_force() {
 }
 
 #[test]
-fn what_runs_without_its_daemon_is_not_uninstalled_from_below_it() {
+fn uninstall_is_refused_while_tasks_run_without_a_daemon() {
     let (node, program) = machine();
     let data = node.data_root();
     let begun = init(&node, &program, &data);
@@ -245,14 +245,14 @@ fn what_runs_without_its_daemon_is_not_uninstalled_from_below_it() {
         assert!(refused.code != 0 && program.exists(), "{refused:?}");
         assert!(data.join("node/identity").exists(), "{root:?}");
     }
-    // It starts the daemon, which is in its swarm still.
+    // `init` starts the daemon, which is still in its swarm.
     assert!(init(&node, &program, &data).err.contains("already part of a swarm"));
     let gone = run(&node, &program, &["uninstall", "--force"], &data);
     assert_eq!(gone.code, 0, "{gone:?}");
 }
 
 #[test]
-fn a_service_manager_hears_that_the_daemon_is_ready_and_lives() {
+fn daemon_sends_ready_and_watchdog_notifications() {
     let (mut node, _) = machine();
     let path = node.dir.join("notify");
     let heard = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
@@ -268,7 +268,7 @@ fn a_service_manager_hears_that_the_daemon_is_ready_and_lives() {
 }
 
 #[test]
-fn a_port_that_more_machines_would_need_is_told_and_keeps_nobody_from_beginning() {
+fn busy_gossip_port_is_only_a_warning_for_init() {
     let (node, program) = machine();
     let netns = fs::File::open(format!("/run/netns/{}", node.netns)).unwrap();
     let taken = std::thread::spawn(move || {

@@ -1,5 +1,6 @@
-//! Mishaps beside a crash: a second daemon on the same folders, a swarm left too early, a damaged
-//! file, a proxy that cannot be started for a while, many writers on a full disk.
+//! Tests failures other than crashes: a second daemon on the same directories, leaving a swarm
+//! during task creation, corrupt files, a proxy that temporarily cannot start, and many writers on
+//! a full disk.
 
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -38,7 +39,7 @@ fn a_second_daemon_on_an_exec_root_is_refused_and_touches_nothing() {
 }
 
 #[test]
-fn a_swarm_is_left_while_its_tasks_are_being_made() {
+fn leave_during_task_creation_removes_all_tasks() {
     for wait in ["0.1", "0.5", "1"] {
         let node = Node::swarm();
         node.ok(&[
@@ -54,14 +55,14 @@ fn a_swarm_is_left_while_its_tasks_are_being_made() {
         ]);
         must(std::process::Command::new("sleep").arg(wait));
         node.ok(&["leave", "--force"]);
-        // What is left would be found when the node is dropped; this is what a user sees.
+        // Dropping the node also checks for leftovers. This checks what a user sees.
         let tasks = std::fs::read_dir(node.exec_root().join("tasks")).expect("tasks").count();
         assert_eq!(tasks, 0, "after {wait} s");
     }
 }
 
 #[test]
-fn a_damaged_task_record_is_made_again_and_the_container_goes_on() {
+fn corrupt_task_record_is_rebuilt_and_container_keeps_running() {
     let mut node = Node::swarm();
     let task = web(&node);
     let record = node.data_root().join("tasks").join(task["ID"].as_str().expect("id")).join("task");
@@ -102,7 +103,7 @@ fn a_log_without_an_identity_is_not_touched() {
 }
 
 #[test]
-fn a_damaged_file_that_a_node_cannot_do_without_is_named() {
+fn corrupt_essential_file_is_named_in_the_error() {
     let mut node = Node::swarm();
     let task = web(&node);
     node.stop_daemon();
@@ -143,11 +144,11 @@ fn a_proxy_that_cannot_be_started_is_tried_again() {
 }
 
 #[test]
-fn many_writers_on_a_full_disk_leave_a_log_that_goes_on() {
+fn log_recovers_after_concurrent_writes_on_a_full_disk() {
     let node = Node::start_on_small_disk(60 << 20);
     node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
     let ballast = node.data_root().join("ballast");
-    // Specs of some KB, so that the log soon needs another block.
+    // Use specs of several KB, so that the log soon needs another block.
     let label = "x".repeat(6_000);
     let refusals = || node.daemon_log().matches("no space left").count();
     for round in 0..4 {
@@ -166,7 +167,7 @@ fn many_writers_on_a_full_disk_leave_a_log_that_goes_on() {
                     .expect("sh")
             })
             .collect();
-        // Space comes back while they are at it.
+        // Free the space while the writers are still running.
         node.wait("no space left", || (refusals() > before).then_some(()));
         std::fs::remove_file(&ballast).expect("ballast");
         for writer in &mut writers {
@@ -188,11 +189,11 @@ fn many_writers_on_a_full_disk_leave_a_log_that_goes_on() {
 }
 
 #[test]
-fn the_daemon_may_open_as_many_files_as_it_can_and_containers_have_the_usual_limit() {
+fn daemon_raises_nofile_limit_and_containers_keep_the_default() {
     let mut node = Node::swarm();
     node.load_busybox("busybox:test");
     node.stop_daemon();
-    // As from a shell with limits of its own.
+    // Simulate a shell with custom limits.
     let wrapper = node.dir.join("limited");
     let text = format!("exec prlimit --nofile=600:5000 {} \"$@\"", crate::node::quoted_skep());
     crate::machine::script(&node, &wrapper, &text);
@@ -218,7 +219,7 @@ fn the_daemon_may_open_as_many_files_as_it_can_and_containers_have_the_usual_lim
 fn pulls_from_a_dead_registry_do_not_hold_up_a_clean_stop() {
     let mut node = Node::start();
     let netns = Path::new("/run/netns").join(&node.netns);
-    // Nobody takes what connects: a request is sent and never answered.
+    // The listener never accepts, so requests get no response.
     let dead = crate::net::inside(&netns, || TcpListener::bind("127.0.0.1:5000")).expect("listen");
     let pull = |n| {
         let mut pull = node.command(crate::node::SKEP);
@@ -239,10 +240,10 @@ fn pulls_from_a_dead_registry_do_not_hold_up_a_clean_stop() {
 }
 
 #[test]
-fn a_service_whose_image_does_not_come_is_gone_when_it_is_removed() {
+fn service_with_a_stalled_pull_is_removed_promptly() {
     let node = Node::swarm();
     let netns = Path::new("/run/netns").join(&node.netns);
-    // Nobody takes what connects: a request is sent and never answered.
+    // The listener never accepts, so requests get no response.
     let dead = crate::net::inside(&netns, || TcpListener::bind("127.0.0.1:5000")).expect("listen");
     node.ok(&["service", "create", "-q", "-d", "--name", "web", "127.0.0.1:5000/nobody:1"]);
     node.wait("its image is waited for", || {
@@ -254,7 +255,7 @@ fn a_service_whose_image_does_not_come_is_gone_when_it_is_removed() {
     node.wait("its task is gone", || {
         node.api("/tasks").as_array().is_some_and(Vec::is_empty).then_some(())
     });
-    // One request to such a registry is waited for for half a minute, and tried again.
+    // A request to such a registry takes 30 s to time out and is then retried.
     time_budget(begun.elapsed(), Duration::from_secs(20));
     drop(dead);
 }
@@ -280,9 +281,9 @@ fn a_damaged_list_of_volumes_loses_no_volume() {
     assert!(node.fails(&["volume", "rm", "data"]).err.contains("volume is in use"));
 }
 
-/// Whoever is in the socket's group may use it: the folders on the way let them through.
+/// Members of the socket's group can traverse the parent directories and use the socket.
 #[test]
-fn others_may_go_to_the_socket_and_see_nothing_else() {
+fn socket_group_can_access_only_the_socket() {
     let node = Node::start();
     let mode =
         |path: &Path| std::fs::metadata(path).expect("metadata").permissions().mode() & 0o777;

@@ -1,5 +1,5 @@
-//! The tasks' network on a real kernel. Each test is a machine of its own: a thread in a fresh
-//! network namespace, and a directory that holds the pins.
+//! Tests task networking on a real kernel. Each test runs on a thread in a new network namespace,
+//! with its own directory for pins (bind mounts of namespaces).
 
 mod firewall;
 mod forwarding;
@@ -28,10 +28,11 @@ use skep::host::net::{
 use skep::host::netlink::Socket;
 use skep::model::network::{Reach, Subnet};
 
-/// A dial that is let through ends long before; one that is dropped costs the test this long.
+/// Connect timeout. Allowed connections complete much sooner. Each dropped one costs the test this
+/// long.
 const DIAL_WAIT: Duration = Duration::from_millis(400);
 
-/// The pins and settings of one daemon; nothing of it is left when it is dropped.
+/// One daemon's pinned namespaces and settings, removed on drop.
 struct Root(PathBuf);
 
 impl Root {
@@ -81,7 +82,7 @@ impl Drop for Root {
     }
 }
 
-/// Runs the test on a machine of its own.
+/// Runs the test in its own network namespace.
 fn machine(test: impl FnOnce(&Root) + Send) {
     assert!(nix::unistd::geteuid().is_root(), "the integration tests need root");
     thread::scope(|scope| {
@@ -96,7 +97,7 @@ fn machine(test: impl FnOnce(&Root) + Send) {
     });
 }
 
-/// Runs a command line of ours; its output.
+/// Runs a shell command and returns its stdout.
 fn sh(line: &str) -> String {
     let output = Command::new("sh").args(["-c", line]).output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
@@ -104,7 +105,7 @@ fn sh(line: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Runs something in a namespace.
+/// Runs `work` in a network namespace.
 pub(crate) fn inside<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -> T {
     let netns = File::open(netns).unwrap();
     thread::scope(|scope| {
@@ -116,7 +117,7 @@ pub(crate) fn inside<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -> 
     })
 }
 
-/// A server in a namespace that answers each connection with the address it saw, for ever.
+/// Starts a server in a namespace that replies to each connection with the peer's address.
 fn serve(netns: &Path, port: u16) {
     let listener = inside(netns, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap());
     thread::spawn(move || {
@@ -130,7 +131,7 @@ fn serve(netns: &Path, port: u16) {
     });
 }
 
-/// What the server at this address answers; `None` if it cannot be reached.
+/// Returns the server's response, or `None` if it is unreachable.
 fn dial(address: Ipv4Addr, port: u16) -> Option<String> {
     let to = SocketAddrV4::new(address, port).into();
     let mut stream = TcpStream::connect_timeout(&to, DIAL_WAIT).ok()?;
@@ -148,7 +149,7 @@ fn address(network: u8, host: u8) -> Ipv4Addr {
 }
 
 fn task_id(n: u8) -> TaskId {
-    // Its digits differ in the ones that a link's name holds.
+    // IDs differ in the digits that the interface name uses.
     TaskId::new((u128::from(n) + 1) << 100)
 }
 
@@ -164,7 +165,7 @@ fn task(n: u8, networks: &[u8]) -> TaskNet {
     TaskNet { task: task_id(n), addresses, outside: true }
 }
 
-/// Tasks do not reach each other by network 8, and nobody else by network 9.
+/// Network 8 isolates tasks from each other. Network 9 is internal.
 const fn reach(network: u8) -> Reach {
     match network {
         8 => Reach::Apart,
@@ -177,21 +178,21 @@ fn up(net: &Net, n: u8, networks: &[u8]) -> TaskEndpoint {
     ensure(net, &task(n, networks)).unwrap()
 }
 
-/// As the daemon does it.
+/// Sets up a task's network as the daemon does.
 fn ensure(net: &Net, wanted: &TaskNet) -> Result<TaskEndpoint, NetError> {
     let endpoint = net.link_task(wanted)?;
     net.open_task(wanted)?;
     Ok(endpoint)
 }
 
-/// Links, routes and table of this machine, without the counters.
+/// Dumps the interfaces, routes and nftables rules, without counters.
 fn traces() -> String {
     let table = "nft -s list ruleset | sed '/counter/d'";
     sh(&format!("ip -o link | cut -d: -f2; ip route show table main; {table}"))
 }
 
 #[test]
-fn tasks_reach_the_outside_masked_and_the_outside_reaches_no_task() {
+fn outbound_traffic_is_masqueraded_and_inbound_is_blocked() {
     machine(|root| {
         let outside = cable(root);
         inside(&outside, || sh("ip route add 10.210.0.0/16 via 192.0.2.1"));
@@ -213,7 +214,7 @@ fn tasks_reach_the_outside_masked_and_the_outside_reaches_no_task() {
     });
 }
 
-/// A second machine on a cable: 192.0.2.1 is here, 192.0.2.9 is there and serves at port 80.
+/// Connects a second host by veth. This end is 192.0.2.1, and the peer 192.0.2.9 serves on port 80.
 fn cable(root: &Root) -> PathBuf {
     let outside = root.0.join("outside");
     File::create(&outside).unwrap();
@@ -242,14 +243,14 @@ fn inside_new(path: &Path) {
 }
 
 #[test]
-fn a_crash_behind_any_step_is_repaired_or_cleared() {
+fn crash_after_any_step_is_repaired_or_cleaned_up() {
     machine(|root| {
         let net = root.open();
         let keep = up(&net, 9, &[1]);
         let before = traces();
         for last in [Step::Pinned, Step::Linked, Step::Configured, Step::Routed, Step::Ruled] {
             let wanted = task(2, &[1, 2]);
-            // Crash, restart, go on.
+            // Crash, restart and resume.
             net.ensure_until(&wanted, last).unwrap();
             let net = root.open();
             assert!(net.list_tasks().unwrap().contains(&wanted.task), "{last:?}");
@@ -259,7 +260,7 @@ fn a_crash_behind_any_step_is_repaired_or_cleared() {
             assert!(inside(&keep.netns, || dial(address(1, 2), 80)).is_some(), "{last:?}");
             net.remove_task(wanted.task).unwrap();
             assert_eq!(traces(), before, "{last:?}");
-            // Crash, restart, the task is not wanted any more.
+            // Crash and restart when the task is no longer desired.
             net.ensure_until(&wanted, last).unwrap();
             let net = root.open();
             let gone = net.retain(&BTreeSet::from([task_id(9)])).unwrap();
@@ -267,13 +268,13 @@ fn a_crash_behind_any_step_is_repaired_or_cleared() {
             assert_eq!(traces(), before, "{last:?}");
             assert_eq!(root.pins(), 1, "{last:?}");
         }
-        // A removal that lost its memory: the pin is gone, the link is not.
+        // An interrupted removal: the pin is gone but the interface remains.
         net.ensure_until(&task(2, &[1]), Step::Linked).unwrap();
         umount2(&net.netns_path(task_id(2)), MntFlags::MNT_DETACH).unwrap();
         fs::remove_file(net.netns_path(task_id(2))).unwrap();
         net.retain(&BTreeSet::from([task_id(9)])).unwrap();
         assert_eq!(traces(), before);
-        // The link has ended by itself with its namespace.
+        // The interface has already disappeared with its namespace.
         let endpoint = up(&net, 2, &[1, 2]);
         sh(&format!("ip link del {}", endpoint.link));
         net.remove_task(task_id(2)).unwrap();
@@ -285,14 +286,14 @@ fn a_crash_behind_any_step_is_repaired_or_cleared() {
 }
 
 #[test]
-fn a_link_that_goes_while_the_table_is_made_anew_leaves_nothing_in_it() {
+fn interface_removed_during_table_rebuild_leaves_no_entries() {
     machine(|root| {
         let net = root.open();
         up(&net, 9, &[1]);
         let before = traces();
         let over = AtomicBool::new(false);
         thread::scope(|scope| {
-            // Its link ends by itself: its removal makes the table anew.
+            // Removing a task whose interface is already gone rebuilds the table.
             scope.spawn(|| {
                 while !over.load(Ordering::Relaxed) {
                     let endpoint = up(&net, 2, &[1]);
@@ -312,7 +313,7 @@ fn a_link_that_goes_while_the_table_is_made_anew_leaves_nothing_in_it() {
 }
 
 #[test]
-fn taking_all_away_leaves_the_machine_as_it_was() {
+fn teardown_restores_the_host() {
     machine(|root| {
         fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap();
         let before = traces();
@@ -356,7 +357,7 @@ fn two_daemons_on_one_machine_leave_each_other_alone() {
 }
 
 #[test]
-fn a_flushed_table_comes_back() {
+fn flushed_table_is_restored() {
     machine(|root| {
         let net = root.open();
         let a = up(&net, 2, &[1]);
@@ -371,7 +372,7 @@ fn a_flushed_table_comes_back() {
         assert!(inside(&b.netns, || dial(address(1, 2), 80)).is_some());
         sh("nft flush ruleset");
         net.remove_task(task_id(3)).unwrap();
-        // From here on it is kept without a call.
+        // From here on the table is repaired automatically.
         let net = Arc::new(net);
         net.keep_table().unwrap();
         assert!(net.repair_table().unwrap());
@@ -386,14 +387,14 @@ fn a_flushed_table_comes_back() {
 }
 
 #[test]
-fn what_is_in_the_way_is_told() {
+fn conflicting_routes_and_interfaces_are_reported() {
     machine(|root| {
         sh(
             "ip link add d0 type veth peer name d1; ip link set d0 up; ip route add 10.210.7.0/24 dev d0",
         );
         let net = root.open();
         assert!(reached().unwrap().contains(&subnet(7)), "no network is laid over it");
-        // The link's name is another's.
+        // A foreign interface already has the name.
         let names = Names::new(&root.config().data_root);
         let link = names.link(task_id(2));
         sh(&format!(
@@ -437,7 +438,8 @@ fn a_hundred_tasks_come_and_go() {
     });
 }
 
-/// Descriptors of this process that are on a pin of this test: other tests open files meanwhile.
+/// Counts this process's descriptors under this test's root only, because other tests open files
+/// concurrently.
 fn descriptors(root: &Root) -> usize {
     let entries = fs::read_dir("/proc/self/fd").unwrap();
     let targets = entries.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());

@@ -1,4 +1,4 @@
-//! Networks from inside of real containers, and where their addresses come from.
+//! Tests networks from inside real containers, and address allocation.
 
 use std::process::Stdio;
 
@@ -8,11 +8,11 @@ use crate::client::Docker;
 use crate::node::Node;
 use crate::service::{datagram_socket, task_pid};
 
-/// What a container sees of its network, then nothing for long.
+/// Prints the container's network configuration, then sleeps.
 const LOOK: &str = "ip -4 -o addr show dev eth0; ip route; cat /etc/resolv.conf; tail -n 3 /etc/hosts; \
     echo seen; sleep 600";
 
-/// A service of busybox on these networks, and what its container saw.
+/// Creates a busybox service on these networks and returns the output of `LOOK`.
 fn look(node: &Node, name: &str, networks: &[&str]) -> String {
     let mut create =
         vec!["service", "create", "-q", "-d", "--name", name, "--stop-grace-period", "0s"];
@@ -58,7 +58,7 @@ fn a_container_has_an_address_and_a_route_on_each_of_its_networks() {
         let route = route.unwrap_or_else(|| panic!("no route to {name}: {seen}"));
         assert!(route.trim_end().ends_with(&format!("src {address}")), "{route}");
     }
-    // Programs tell others the first address of their own name.
+    // Programs advertise the first address that their hostname resolves to.
     let own: Vec<&str> = seen.lines().filter_map(|line| line.split('\t').next()).collect();
     let at = |address: &str| own.iter().position(|word| *word == address);
     assert!(at(&found[0].2) < at(&found[1].2) && at(&found[0].2).is_some(), "{seen}");
@@ -83,11 +83,11 @@ fn a_container_has_an_address_and_a_route_on_each_of_its_networks() {
     let used = node.fails(&["network", "rm", "back"]).err;
     assert!(used.contains("is in use by service"), "{used}");
     node.ok(&["service", "rm", "both", "inner", "out"]);
-    // Tasks that are still ending hold up nobody.
+    // Tasks that are still shutting down do not block the removal.
     assert_eq!(node.ok(&["network", "rm", "front", "back"]), "front\nback");
 }
 
-/// Answers questions for the address of a name of `example.org` with 192.0.2.77, and others with nothing.
+/// Answers A queries under `example.org` with 192.0.2.77, and other queries with no records.
 fn answer_questions(server: &std::net::UdpSocket) {
     let mut buffer = [0; 512];
     while let Ok((length, from)) = server.recv_from(&mut buffer) {
@@ -123,9 +123,9 @@ fn a_service_with_name_servers_of_its_own_finds_other_services_by_name() {
             said.contains("\nasked").then_some(said)
         });
         assert_eq!(said.contains("192.0.2.77"), outside, "{said}");
-        // The service's own address, which no other server knows.
+        // The service's virtual IP, which no other server knows.
         assert_eq!(said.contains("Name:\tweb\nAddress: "), outside, "{said}");
-        // A server in the container itself can only be asked from there.
+        // A name server inside the container is reachable only from there.
         assert_eq!(said.contains(&format!("nameserver {dns}\n")), !outside, "{said}");
     }
 }
@@ -162,7 +162,7 @@ fn networks_keep_clear_of_the_lan_and_of_its_name_servers() {
 }
 
 #[test]
-fn a_lan_that_comes_under_the_swarms_networks_is_told() {
+fn lan_overlapping_a_swarm_network_is_reported() {
     let node = Node::start();
     node.ok(&["init", "--default-addr-pool", "10.20.0.0/16"]);
     node.ok(&["service", "create", "-d", "-q", "--name", "web", "-p", "80:80", "skep/hello"]);
@@ -195,7 +195,7 @@ fn a_port_on_one_address_answers_there_only_and_leaves_the_others_free() {
 }
 
 #[test]
-fn a_port_on_a_link_follows_its_addresses() {
+fn port_on_an_interface_follows_its_addresses() {
     let node = Node::swarm();
     let ip = |words: &str| {
         let done = node.command("ip").args(words.split(' ')).status().expect("ip");
@@ -230,7 +230,7 @@ fn services_of_one_network_find_each_other_by_name() {
     let vip =
         node.ok(&["service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "web"]);
     let vip = vip.split('/').next().expect("an address");
-    // A static busybox cannot ask for names but by nslookup, and its wget dies of any host.
+    // A static busybox resolves names only with nslookup, and its wget crashes on any host name.
     let ask = format!(
         "busybox nslookup web.back; busybox nslookup shop; \
          echo 'GET / HTTP/1.0\r\n\r' | nc -w 5 {vip} 80; echo seen; sleep 600"
@@ -246,7 +246,7 @@ fn services_of_one_network_find_each_other_by_name() {
     let seen = looked("client", "back");
     assert_eq!(seen.matches(&format!("Address: {vip}")).count(), 2, "{seen}");
     assert!(seen.contains("Hello from "), "{seen}");
-    // Without an address of its own a service's name stands for its tasks.
+    // Without a virtual IP, a service's name resolves to its tasks.
     let many = ["--endpoint-mode", "dnsrr", "--replicas", "2", "--network", "back", "skep/hello"];
     node.ok(&[&create[..], &["many"], &many].concat());
     let homes = node.wait_running("many", 2);
@@ -271,7 +271,7 @@ fn services_of_one_network_find_each_other_by_name() {
 fn a_service_on_the_hosts_network_listens_at_the_hosts_own_addresses() {
     let node = Node::swarm();
     let create = ["service", "create", "-q", "-d", "--network", "host"];
-    // By Docker's own client, too.
+    // Use the Docker CLI for this one.
     let docker = Docker::on(&node);
     docker.ok(&[&create[..], &["--name", "own", "--env", "PORT=8080", "skep/hello"]].concat());
     let answer = node.wait("an answer", || node.get("127.0.0.1:8080"));
@@ -334,7 +334,7 @@ fn a_port_moves_to_another_address_while_it_is_in_use() {
     for (port, elsewhere) in
         [("target=80,published=8080,host_ip=127.0.0.1", false), ("8080:80", true)]
     {
-        // It waits until the update is through.
+        // This command waits for the update to complete.
         node.ok(&["service", "update", "-q", "--publish-rm", "80", "--publish-add", port, "web"]);
         assert!(node.get("127.0.0.1:8080").is_some());
         assert_eq!(node.get("127.0.0.2:8080").is_some(), elsewhere, "{port}");
@@ -342,7 +342,7 @@ fn a_port_moves_to_another_address_while_it_is_in_use() {
 }
 
 #[test]
-fn a_task_finds_its_node_and_is_found_without_a_way_out() {
+fn host_gateway_and_internal_network_host_port_work() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     node.ok(&["service", "create", "-q", "--name", "web", "-p", "8080:80", "skep/hello"]);
@@ -365,18 +365,19 @@ fn a_task_finds_its_node_and_is_found_without_a_way_out() {
 }
 
 #[test]
-fn clients_notice_nothing_of_an_update() {
+fn rolling_update_causes_no_client_errors() {
     let node = Node::swarm();
     let create = ["service", "create", "-q", "--name", "web", "--replicas", "2", "-p", "8080:80"];
-    // A task that has just begun to run may not listen yet: the other one stays meanwhile.
+    // A task that has just started may not be listening yet. The delay keeps the other one running
+    // meanwhile.
     node.ok(&[&create[..], &["--update-delay", "1s", "skep/hello"]].concat());
     for closes in [false, true] {
         let mut wrk = node.command("wrk");
-        // An answer that is later than the time-out counts as an error.
+        // wrk counts a response after the timeout as an error.
         wrk.args(["-t1", "-c10", "-d8", "--timeout", "10s", "http://127.0.0.1:8080/"]);
         wrk.args(if closes { &["-H", "Connection: close"][..] } else { &[] });
         let clients = wrk.stdout(Stdio::piped()).spawn().expect("wrk");
-        // It waits until each task has been replaced, and that has been watched for a while.
+        // This command waits until every task is replaced and the monitoring period ends.
         node.ok(&["service", "update", "-q", "--force", "web"]);
         let said = clients.wait_with_output().expect("wrk").stdout;
         let said = String::from_utf8_lossy(&said);

@@ -1,4 +1,4 @@
-//! An image of Debian's nginx, as the official one has it.
+//! Builds an image from Debian's nginx, laid out like the official image.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::busybox::archive;
 use crate::node::{Node, must};
 
-/// The official one's, without what Debian's modules would want.
+/// The official image's configuration, without the parts that need Debian's modules.
 const CONFIG: &str = "user www-data;
 worker_processes auto;
 events { worker_connections 64; }
@@ -24,10 +24,10 @@ http {
 }
 ";
 
-/// Bytes of a page that takes more than a second.
+/// The size of a page that takes more than a second to download.
 const SLOW: usize = 128 << 10;
 
-/// The files of an nginx that says `greeting`, in a folder of `dir`.
+/// Creates, under `dir`, the root file system of an nginx that serves `greeting`.
 pub(crate) fn files(dir: &Path, greeting: &str) -> PathBuf {
     let root = dir.join("nginx-root");
     for dir in ["etc/nginx", "run", "tmp", "usr/share/nginx/html", "var/lib/nginx", "var/log/nginx"]
@@ -64,7 +64,7 @@ fn copy_in(root: &Path, from: &str, to: &str) {
     fs::copy(from, to).unwrap_or_else(|err| panic!("nginx-light is needed: {from}: {err}"));
 }
 
-/// Gives the image to nodes, which need no registry then.
+/// Loads the image on the nodes, so that they need no registry.
 pub(crate) fn load(nodes: &[Node], name: &str) {
     let dir = &nodes[0].dir;
     let tarball = dir.join("nginx.tar");

@@ -1,7 +1,7 @@
-//! A machine for tests: a network namespace with a daemon in it that has roots of its own.
+//! A test node: a daemon in its own network namespace, with its own data and exec roots.
 //!
-//! Everything it made is gone when it is dropped, and a drop that finds something left fails the
-//! test. Several run side by side.
+//! Dropping a node removes everything it created and fails the test if skep left anything behind.
+//! Several nodes can run concurrently.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -34,7 +34,7 @@ pub(crate) struct Node {
     pub(crate) program: PathBuf,
 }
 
-/// What a command printed, and how it ended.
+/// A command's output and exit code.
 #[derive(Clone, Debug)]
 pub(crate) struct Said {
     pub(crate) out: String,
@@ -43,7 +43,7 @@ pub(crate) struct Said {
 }
 
 impl Said {
-    /// Of a process that ended; the code of one that was killed is -1.
+    /// The code is -1 if the process was killed by a signal.
     pub(crate) fn of(output: Output) -> Self {
         Self {
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -54,12 +54,12 @@ impl Said {
 }
 
 impl Node {
-    /// A machine whose daemon runs and is in no swarm.
+    /// Starts a node that is not in a swarm.
     pub(crate) fn start() -> Self {
         Self::start_with(&[])
     }
 
-    /// The same, with more arguments for the daemon.
+    /// Like `start`, with extra daemon arguments.
     pub(crate) fn start_with(extra: &[&str]) -> Self {
         Self::start_prepared(extra, |_| {})
     }
@@ -85,7 +85,7 @@ impl Node {
         node
     }
 
-    /// A machine whose data root is a file system of its own of `bytes`.
+    /// Starts a node whose data root is a tmpfs of `bytes`.
     pub(crate) fn start_on_small_disk(bytes: u64) -> Self {
         Self::start_prepared(&[], |dir| {
             let data = dir.join("data");
@@ -102,7 +102,7 @@ impl Node {
         })
     }
 
-    /// Takes all space of the file system that `ballast` is on.
+    /// Fills the file system by writing to `ballast`.
     pub(crate) fn fill(&self, ballast: &Path) {
         let mut file = fs::File::create(ballast).expect("ballast");
         for chunk in [1 << 20, 4096, 1] {
@@ -111,7 +111,7 @@ impl Node {
         }
     }
 
-    /// A machine that is a swarm of its own.
+    /// Starts a single-node swarm.
     pub(crate) fn swarm() -> Self {
         let node = Self::start();
         node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
@@ -130,7 +130,7 @@ impl Node {
         self.exec_root().join("skep.sock")
     }
 
-    /// A program inside the machine's network.
+    /// Returns a command that runs in the node's network namespace.
     pub(crate) fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program.as_ref());
@@ -155,7 +155,7 @@ impl Node {
             .append(true)
             .open(self.dir.join("daemon.log"))
             .expect("daemon log");
-        // As from a hardened shell: what containers are to read must not hang on that.
+        // Use a strict umask. Files that containers read must not depend on it.
         let mut command = self.command("sh");
         command
             .args(["-c", "umask 077; exec \"$0\" \"$@\""])
@@ -204,7 +204,7 @@ impl Node {
         *self.proxy_pids().first().expect("the node has a proxy")
     }
 
-    /// Process ids of the node's proxies: one that is replaced serves its connections to their end.
+    /// PIDs of the node's proxies. A replaced proxy keeps running until its connections drain.
     pub(crate) fn proxy_pids(&self) -> Vec<i32> {
         let control = self.exec_root().join("proxy.sock").display().to_string();
         let all = fs::read_dir("/proc").expect("/proc").flatten();
@@ -244,7 +244,7 @@ impl Node {
         self.start_daemon();
     }
 
-    /// SIGTERM to the daemon, and waits for its end. Gives the time it took.
+    /// Sends SIGTERM to the daemon and returns how long it took to exit.
     pub(crate) fn stop_daemon(&mut self) -> Duration {
         let begun = Instant::now();
         if let Some(mut daemon) = self.daemon.take() {
@@ -273,21 +273,21 @@ impl Node {
         fs::File::open(path).expect("input")
     }
 
-    /// Runs `skep ARGS`, which must succeed; what it printed.
+    /// Runs `skep ARGS`, asserts success and returns stdout.
     pub(crate) fn ok(&self, args: &[&str]) -> String {
         let said = self.skep(args);
         assert_eq!(said.code, 0, "skep {args:?}: {said:?}\n{}", self.daemon_log());
         said.out.trim_end().to_owned()
     }
 
-    /// Runs `skep ARGS`, which must fail; what it said.
+    /// Runs `skep ARGS`, asserts failure and returns the output.
     pub(crate) fn fails(&self, args: &[&str]) -> Said {
         let said = self.skep(args);
         assert_ne!(said.code, 0, "skep {args:?} must fail: {said:?}");
         said
     }
 
-    /// Body of `http://ADDRESS/` as seen on the machine; `None` when it does not answer.
+    /// Fetches `http://ADDRESS/` from the node. Returns `None` if the request fails.
     pub(crate) fn get(&self, address: &str) -> Option<String> {
         let output = self
             .command("curl")
@@ -314,7 +314,7 @@ impl Node {
         Ok(body.to_owned())
     }
 
-    /// Tasks of a service in a state, newest information.
+    /// Returns the service's tasks that are currently in `state`.
     pub(crate) fn tasks(&self, service: &str, state: &str) -> Vec<serde_json::Value> {
         let filter = format!("%7B%22service%22%3A%5B%22{service}%22%5D%7D");
         let all = self.api(&format!("/tasks?filters={filter}"));
@@ -322,7 +322,7 @@ impl Node {
         all.into_iter().filter(|task| task["Status"]["State"] == state).collect()
     }
 
-    /// Waits until a service has exactly this many running tasks; gives them.
+    /// Waits until a service has exactly `count` running tasks and returns them.
     pub(crate) fn wait_running(&self, service: &str, count: usize) -> Vec<serde_json::Value> {
         self.wait(&format!("{service} has {count} running tasks"), || {
             let running = self.tasks(service, "running");
@@ -330,7 +330,7 @@ impl Node {
         })
     }
 
-    /// Waits until `probe` gives something.
+    /// Polls until `probe` returns `Some`.
     pub(crate) fn wait<T>(&self, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -349,7 +349,7 @@ impl Node {
         }
     }
 
-    /// An image of a static busybox, loaded into the node's store.
+    /// Loads a static busybox image into the node's store.
     pub(crate) fn load_busybox(&self, name: &str) {
         let tarball = self.dir.join("busybox.tar");
         crate::busybox::busybox_archive(&tarball, name, &self.dir);
@@ -403,7 +403,7 @@ impl Drop for Node {
     }
 }
 
-/// A process whose command line has all of these words in it.
+/// Finds a process whose command line contains all of `words`.
 pub(crate) fn process_with(words: &[&str]) -> Option<i32> {
     fs::read_dir("/proc").expect("/proc").flatten().find_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
@@ -413,7 +413,8 @@ pub(crate) fn process_with(words: &[&str]) -> Option<i32> {
     })
 }
 
-/// Ends and unmounts what uses `dir`, and tells what there was: nothing, when skep did its work.
+/// Kills and unmounts everything that uses `dir` and returns a list of it. The list is empty if
+/// skep cleaned up.
 pub(crate) fn sweep(dir: &Path) -> Vec<String> {
     let mut left = Vec::new();
     let needle = dir.display().to_string();
@@ -447,8 +448,8 @@ pub(crate) fn sweep(dir: &Path) -> Vec<String> {
     left
 }
 
-/// Ends the containers of the node in `dir`, whose own words tell nothing of it, and removes their
-/// cgroups, as a power cut does.
+/// Kills the node's containers, whose command lines do not mention `dir`, and removes their
+/// cgroups, as a power loss would.
 fn sweep_cgroups(dir: &Path, left: &mut Vec<String>) {
     let name = format!("skep-{}", skep::host::net::Names::new(&dir.join("data")).tag);
     let roots =
@@ -492,7 +493,7 @@ pub(crate) fn must(command: &mut Command) -> Output {
     output
 }
 
-/// Between two looks at a condition that has a deadline.
+/// Sleeps between two polls of a condition.
 pub(crate) fn pause() {
     std::thread::sleep(POLL_MIN);
 }

@@ -1,5 +1,5 @@
-//! The data plane against real sockets: one proxy process per test, in a network namespace of its
-//! own that ends with the test's thread.
+//! Tests the data plane with real sockets. Each test has its own proxy process and network
+//! namespace.
 
 mod control;
 mod hop;
@@ -19,7 +19,7 @@ use skep::model::control::Applied;
 use skep::model::route::{Backend, ListenKey, Listener, RouteTable, Source};
 use skep::model::service::{Protocol, PublishMode};
 
-/// Nothing here takes longer on a machine that works.
+/// A timeout that a working host never reaches.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Runs `body` in a thread with a network namespace of its own, loopback up.
@@ -39,7 +39,7 @@ fn ip(args: &[&str]) {
     assert!(done.success(), "ip {args:?}");
 }
 
-/// An exec root and the proxy that serves it, both gone at the end.
+/// An exec root and its proxy, both removed on drop.
 struct World {
     root: PathBuf,
     plane: Option<Dataplane>,
@@ -52,7 +52,7 @@ impl World {
         world
     }
 
-    /// With arguments that the daemon does not give.
+    /// Starts the proxy with custom arguments.
     fn with_arguments(args: &[&str]) -> Self {
         let mut world = Self { root: temp_root(), plane: None };
         let started = Command::new(env!("CARGO_BIN_EXE_skep"))
@@ -88,7 +88,7 @@ impl World {
         self.plane.as_ref().unwrap().welcome().unwrap().pid
     }
 
-    /// Puts routes in force that must all open.
+    /// Applies routes and asserts that all listeners open.
     fn routes(&mut self, routes: &[(ListenKey, &[SocketAddr])]) {
         let applied = self.try_routes(routes);
         assert_eq!(applied.errors, []);
@@ -147,7 +147,7 @@ fn addr(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-/// A task: `serve` runs for each connection, in threads that end with the process.
+/// Starts a mock task that runs `serve` on a new thread for each connection.
 fn task(at: &str, serve: impl Fn(TcpStream) + Send + Sync + Clone + 'static) -> SocketAddr {
     let listener = TcpListener::bind(at).unwrap();
     let addr = listener.local_addr().unwrap();
@@ -160,7 +160,7 @@ fn task(at: &str, serve: impl Fn(TcpStream) + Send + Sync + Clone + 'static) -> 
     addr
 }
 
-/// A task that says its name and then echoes.
+/// Starts a mock task that sends its name and then echoes.
 fn echo_task(at: &str, name: &'static str) -> SocketAddr {
     task(at, move |mut stream| {
         if stream.write_all(name.as_bytes()).is_ok() {
@@ -191,12 +191,12 @@ fn read_name(stream: &mut TcpStream, length: usize) -> std::io::Result<String> {
     Ok(String::from_utf8(name).unwrap())
 }
 
-/// The name that whoever answers at `at` says.
+/// Returns the name of the task that responds at `at`.
 fn name_at(at: &str) -> std::io::Result<String> {
     read_name(&mut try_connect(at)?, 3)
 }
 
-/// Waits for `done`, looking often.
+/// Polls until `done` returns true.
 #[track_caller]
 fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     let until = Instant::now() + DEADLINE;
@@ -206,7 +206,7 @@ fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// What a process does, in the kernel's letters.
+/// Returns the process state letter from `/proc/PID/stat`.
 fn state(pid: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(") ").next().and_then(|rest| rest.chars().next())

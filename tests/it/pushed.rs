@@ -1,4 +1,4 @@
-//! Images made on the spot and pushed to a registry that a node can reach.
+//! Builds test images and pushes them to a registry that a node can reach.
 
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -15,14 +15,14 @@ impl Registry {
         Self::start_with(node, "")
     }
 
-    /// The same, with one user who must log in.
+    /// Starts a registry that requires this user's login.
     pub(crate) fn start_private(node: &Node, user: &str, password: &str) -> Self {
         set_password(node, user, password);
         let users = node.dir.join("htpasswd");
         Self::start_with(node, &format!("auth: {{htpasswd: {{realm: r, path: {users:?}}}}}"))
     }
 
-    /// The same over what an earlier one has, with more in its configuration.
+    /// Starts a registry with extra configuration, reusing any earlier registry's storage.
     pub(crate) fn start_with(node: &Node, extra: &str) -> Self {
         let config = node.dir.join("registry.yml");
         let text = format!(
@@ -39,7 +39,7 @@ impl Registry {
             .spawn()
             .expect("docker-registry");
         let registry = Self { child };
-        // By a word that comes also where one has to log in.
+        // Accept any HTTP status, so that this also works when login is required.
         let ask = ["-s", "-m", "5", "-o", "/dev/null", "http://127.0.0.1:5000/v2/"];
         node.wait("the registry answers", || {
             node.command("curl").args(ask).status().expect("curl").success().then_some(())
@@ -62,8 +62,8 @@ impl Drop for Registry {
     }
 }
 
-/// Makes an image of the files in `root` with buildah, its configuration by buildah's options, and
-/// pushes it as `127.0.0.1:5000/NAME`.
+/// Builds an image from `root` with buildah and pushes it as `127.0.0.1:5000/NAME`. `configuration`
+/// holds options for `buildah config`.
 pub(crate) fn push(node: &Node, name: &str, root: &Path, configuration: &[&str]) {
     let storage = node.dir.join("buildah");
     let buildah = |args: &[&str]| {

@@ -1,4 +1,4 @@
-//! Those who mean harm: one that knows the key, and one that does not.
+//! Tests gossip against malicious peers, with and without the key.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -13,16 +13,16 @@ use crate::cluster::Cluster;
 use crate::service::datagram_socket;
 use crate::trust::gossip_keys;
 
-/// Within this the others answer one that never waits, on a busy machine too.
+/// Timeout for a response to a peer that floods the others, even on a busy host.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A member that knows the key and says what it likes.
+/// A member that has the key and sends arbitrary messages.
 struct Hostile {
     socket: UdpSocket,
     link: Link,
     clock: Clock,
     said: u32,
-    /// Where the others are.
+    /// Maps a host number to its address.
     at: fn(u8) -> SocketAddr,
 }
 
@@ -38,7 +38,7 @@ impl Hostile {
         Self { socket, link, clock, said: 0, at }
     }
 
-    /// Says something to all that listen; what they say to it meanwhile.
+    /// Sends a message to `hosts` and returns the messages received meanwhile.
     fn say(&mut self, hosts: &[u8], message: &[u8]) -> Vec<Vec<u8>> {
         for host in hosts {
             for (to, datagram) in self.link.send(self.clock.mono(), (self.at)(*host), message) {
@@ -47,7 +47,7 @@ impl Hostile {
         }
         let (counters, mut heard) = (Counters::default(), Vec::new());
         let mut buffer = [0; 2_000];
-        // Now and then it waits, so that not too much waits for the others.
+        // Block occasionally, so that the receivers' queues do not grow too long.
         self.said += 1;
         self.socket.set_nonblocking(!self.said.is_multiple_of(16)).unwrap();
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {
@@ -106,7 +106,7 @@ fn value(key: &str, value: &str, version: u64) -> Vec<u8> {
     [&[1][..], &text(key), &text(value), &number(version), &[0]].concat()
 }
 
-/// What ends a chitchat that is not guarded, or fills it. The first is harmless.
+/// Messages that would crash an unguarded chitchat or exhaust its memory. The first is harmless.
 fn killers() -> Vec<Vec<u8>> {
     let max = u64::MAX;
     let version = |version| [&[2][..], &number(version)].concat();
@@ -114,11 +114,11 @@ fn killers() -> Vec<Vec<u8>> {
         (0..600_u64).map(|number| known(id(&format!("x{number}"), number, 7), [1, 0, 1])).collect();
     vec![
         syn(&[known(id("evil", 1, 9), [1, 0, 9])]),
-        // A version that goes back behind values.
+        // A version lower than that of the values before it.
         ack(&[section("evil", 1, 9), value("k", "v", 10), version(5)]),
-        // A key that is cut in the middle of a character.
+        // A key that would be split inside a character.
         ack(&[section("evil", 1, 9), value("é", "v", 1_000)]),
-        // News of the victims themselves, after which they could set nothing.
+        // Updates about the victims themselves, which would stop them from setting values.
         ack(&[section("node1", 1, 1), value("host", "stolen", max)]),
         ack(&[section("node1", 1, 1), version(max)]),
         ack(&[section("node2", 1, 2), version(max)]),
@@ -134,7 +134,7 @@ fn killers() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_hostile_member_ends_nobody_and_nobody_is_silenced_for_good() {
+fn hostile_member_cannot_crash_or_permanently_silence_others() {
     together(&[a_member_that_babbles, who_is_spoken_for_by_another_speaks_up]);
 }
 
@@ -157,7 +157,7 @@ fn a_member_that_babbles() {
             let killer = &killers[below(&mut rng, killers.len())];
             hostile.say(&[1, 2], &changed(&mut rng, killer));
         }
-        // They see each other, with the values that they set, and new ones.
+        // The members still see each other, with both old and new values.
         bed.nodes[&1].set("after", "all").unwrap();
         bed.wait("a value arrives", PATIENCE, |bed| {
             let member = bed.member(2, 1).unwrap();
@@ -165,8 +165,8 @@ fn a_member_that_babbles() {
                 && member.values["host"] == "1"
                 && member.alive
         });
-        // What they say themselves, changed in places: a lie in good form may be believed for a
-        // while, and that is all.
+        // Replay mutations of their own messages. At worst, a well-formed forgery is accepted
+        // temporarily.
         let mut said = Vec::new();
         let begun = Instant::now();
         for round in 0.. {
@@ -199,7 +199,7 @@ fn below(rng: &mut Rng, len: usize) -> usize {
     usize::try_from(rng.below(len as u64)).unwrap()
 }
 
-/// The message with a few bytes changed, or its end cut off.
+/// Returns the message with a few bytes mutated, possibly truncated.
 fn changed(rng: &mut Rng, message: &[u8]) -> Vec<u8> {
     let mut message = message[..message.len().min(4_000)].to_vec();
     for _ in 0..rng.below(6) {
@@ -219,17 +219,18 @@ fn who_is_spoken_for_by_another_speaks_up() {
         bed.start_all(2);
         let mut hostile = Hostile::new(9, bed.clock);
         let version = [&[2][..], &number(u64::MAX)].concat();
-        // They have to meet first: until then what is said waits here for an answer.
+        // Complete the handshake first. Until then, outgoing messages are queued.
         let begun = Instant::now();
         while hostile.say(&[2], &killers()[0]).is_empty() {
             assert!(begun.elapsed() < PATIENCE, "it does not answer");
             std::thread::sleep(Duration::from_millis(10));
         }
         hostile.say(&[2], &ack(&[section("node1", 1, 1), version]));
-        // To the other this is the newest of the first start, whatever that one sets.
+        // Node 2 now treats this as the latest version of node 1's first generation, whatever node
+        // 1 sets.
         bed.nodes[&1].set("after", "all").unwrap();
         bed.wait("a value arrives", PATIENCE, |bed| {
-            // The one that begins its next start goes on to tell who is there.
+            // Node 1 keeps reporting members while it moves to its next generation.
             assert!(bed.member(1, 2).is_some_and(|member| member.alive));
             let member = bed.member(2, 1).unwrap();
             member.values.contains_key("after") && member.generation == 2 && member.alive
@@ -240,7 +241,7 @@ fn who_is_spoken_for_by_another_speaks_up() {
 }
 
 #[test]
-fn who_does_not_know_the_key_changes_nothing() {
+fn packets_without_the_key_have_no_effect() {
     network(|bed| {
         bed.start_all(2);
         let socket = UdpSocket::bind("127.0.0.9:7946").unwrap();
@@ -249,7 +250,7 @@ fn who_does_not_know_the_key_changes_nothing() {
         let (enough, begun) = (received() + 1_000, Instant::now());
         while received() < enough {
             assert!(begun.elapsed() < PATIENCE, "it is not looked at");
-            // Fewer than the kernel keeps for who has no time just now.
+            // Send fewer packets than the kernel buffers for a busy receiver.
             for _ in 0..50 {
                 let len = rng.below(1_600);
                 let mut noise: Vec<u8> = (0..len).map(|_| byte(&mut rng)).collect();
@@ -267,7 +268,7 @@ fn who_does_not_know_the_key_changes_nothing() {
     });
 }
 
-/// What was made up for a bed, as it has to be for the first two nodes of a swarm.
+/// Rewrites a message built for a `Bed` to use the IDs and addresses of a swarm's first two nodes.
 fn in_swarm(message: &[u8], ids: &[String; 2]) -> Vec<u8> {
     let ids = [("node1", &ids[0]), ("node2", &ids[1])];
     let names = ids.map(|(name, id)| (text(name), text(id)));
@@ -288,9 +289,9 @@ fn in_swarm(message: &[u8], ids: &[String; 2]) -> Vec<u8> {
     })
 }
 
-/// A worker that was broken into speaks for the others and says that they are gone, or somewhere else.
+/// A compromised worker impersonates other nodes and claims that they are down or have moved.
 #[test]
-fn a_member_that_lies_moves_no_task() {
+fn forged_gossip_does_not_reschedule_tasks() {
     const LIES_FOR: Duration = Duration::from_secs(10);
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let first = &cluster.nodes[0];

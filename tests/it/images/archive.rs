@@ -1,4 +1,4 @@
-//! Writes tar streams and image archives by hand, honest ones and others.
+//! Builds valid and malformed tar streams and image archives.
 
 use std::io::Write;
 
@@ -28,7 +28,7 @@ impl<'a> Head<'a> {
 }
 
 impl Tar {
-    /// One header and its data, padded; `head.size` is written whatever the data is.
+    /// Appends a header and its padded data. Writes `head.size` regardless of the data's length.
     pub(super) fn raw(mut self, head: &Head<'_>, data: &[u8]) -> Self {
         let mut block = [0u8; 512];
         let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
@@ -95,7 +95,7 @@ impl Tar {
         self.0
     }
 
-    /// Without the zeros at the end, and cut to `bytes`.
+    /// Returns the stream without the end-of-archive marker, truncated to `bytes`.
     pub(super) fn cut(mut self, bytes: usize) -> Vec<u8> {
         self.0.truncate(bytes);
         self.0
@@ -122,7 +122,7 @@ pub(super) fn zstd(bytes: &[u8], window: u32) -> Vec<u8> {
     packed
 }
 
-/// A configuration for these plain layers.
+/// Returns an image configuration for these uncompressed layers.
 pub(super) fn configuration(layers: &[Vec<u8>]) -> Vec<u8> {
     let diff_ids: Vec<_> = layers.iter().map(|l| format!("sha256:{}", sha256(l))).collect();
     json!({
@@ -133,7 +133,7 @@ pub(super) fn configuration(layers: &[Vec<u8>]) -> Vec<u8> {
     .into_bytes()
 }
 
-/// What `docker save` writes for one image of these plain layers.
+/// Returns a `docker save` archive of one image with these uncompressed layers.
 pub(super) fn docker_archive(layers: &[Vec<u8>], tags: &[&str]) -> Vec<u8> {
     let config = configuration(layers);
     let config_name = format!("{}.json", sha256(&config));
@@ -146,7 +146,7 @@ pub(super) fn docker_archive(layers: &[Vec<u8>], tags: &[&str]) -> Vec<u8> {
     tar.file("manifest.json", manifest.to_string().as_bytes()).end()
 }
 
-/// The manifest of an image of these layers, as they are in the registry.
+/// Returns a registry manifest for these layer blobs.
 pub(super) fn manifest(config: &[u8], blobs: &[Vec<u8>]) -> Vec<u8> {
     let blob = |bytes: &Vec<u8>, kind: &str| json!({ "mediaType": kind, "digest": format!("sha256:{}", sha256(bytes)), "size": bytes.len() });
     let layer = "application/vnd.oci.image.layer.v1.tar+gzip";

@@ -1,4 +1,5 @@
-//! `kill -9` at random moments while images come and go: what is found afterwards is whole.
+//! Checks that the store stays consistent after `kill -9` at random points while images are loaded
+//! and removed.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -15,7 +16,7 @@ use super::{Dir, open};
 const ROUNDS: u64 = 25;
 const FILES: usize = 40;
 
-/// What the child says after each image.
+/// The line that the child prints after each image.
 const LOADED: &str = "an image is loaded";
 
 /// An archive whose layers all hold the same number of files.
@@ -29,7 +30,7 @@ fn archive(n: u64) -> Vec<u8> {
     gzip(&docker_archive(&[layer(n), layer(n + 1)], &[&format!("crash:{n}")]))
 }
 
-/// Not a test of its own: the process that [`killed_at_any_moment_the_store_is_whole`] kills.
+/// The subprocess that [`killed_at_any_moment_the_store_is_whole`] kills.
 #[test]
 #[ignore = "runs as a subprocess of another test"]
 fn busy_child() {
@@ -50,7 +51,8 @@ fn busy_child() {
 
 fn check_whole(store: &ImageStore, root: &Path) {
     for image in store.list() {
-        // Without a name when it was killed between the record and the name; prune takes it.
+        // An image is untagged if the kill came between writing its record and its tag. Prune
+        // removes it.
         for name in &image.repo_tags {
             assert_eq!(store.resolve(name).unwrap(), image);
         }
@@ -70,7 +72,7 @@ fn check_whole(store: &ImageStore, root: &Path) {
     assert_eq!(fs::read_dir(root.join("tmp")).unwrap().count(), 0, "tmp");
 }
 
-/// Not a test of its own: the process whose system calls [`a_name_comes_after_the_sync`] reads.
+/// The subprocess that [`files_are_synced_before_rename`] traces.
 #[test]
 #[ignore = "runs as a subprocess of another test"]
 fn traced_child() {
@@ -79,7 +81,7 @@ fn traced_child() {
 }
 
 #[test]
-fn a_name_comes_after_the_sync() {
+fn files_are_synced_before_rename() {
     let dir = Dir::new();
     let (root, trace) = (dir.path("store"), dir.path("trace"));
     fs::create_dir_all(&root).unwrap();
@@ -117,7 +119,7 @@ fn a_name_comes_after_the_sync() {
     let last = |kind: &str| seen.iter().rposition(|other| *other == kind);
     let first = |kind: &str| seen.iter().position(|other| *other == kind);
     assert_eq!(seen.iter().filter(|kind| **kind == "/layers/").count(), 2, "{seen:?}");
-    // A record counts on its layers, a name on its record.
+    // A record depends on its layers, and a tag on its record.
     assert!(last("/layers/") < first("/records/"), "{seen:?}");
     assert!(first("/records/").is_some() && last("/records/") < first("/names"), "{seen:?}");
 }
@@ -139,8 +141,8 @@ fn killed_at_any_moment_the_store_is_whole() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        // Killed a random time after a random number of its own steps: however slow the disk is,
-        // some rounds end with an image and some in the middle of one.
+        // Kill the child after a random number of loads plus a random delay. However slow the disk
+        // is, some rounds end with a complete image and some during a load.
         let mut told = BufReader::new(child.stdout.take().unwrap()).lines();
         for _ in 0..=rng.below(4) {
             let found = told.by_ref().find(|line| line.as_ref().unwrap().contains(LOADED));

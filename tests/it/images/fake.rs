@@ -1,4 +1,5 @@
-//! A registry that does what the test says: breaks off, refuses, asks for tokens, lies.
+//! A scriptable mock registry that can truncate responses, reject requests, require tokens and
+//! return bad data.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -8,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// One request as it came.
+/// A received request.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) line: String,
@@ -16,23 +17,23 @@ pub(super) struct Request {
     pub(super) headers: BTreeMap<String, String>,
 }
 
-/// One answer; `send` cuts the body, the head tells of all of it.
+/// A response. `send` truncates the body, while `Content-Length` gives the full length.
 #[derive(Clone, Debug)]
 pub(super) struct Answer {
     pub(super) status: u16,
     pub(super) headers: Vec<(String, String)>,
     pub(super) body: Vec<u8>,
     pub(super) send: usize,
-    /// The body comes slowly.
+    /// Throttles the body.
     pub(super) trickle: Option<Trickle>,
 }
 
-/// How a body comes slowly.
+/// Throttling settings for a response body.
 #[derive(Clone, Debug)]
 pub(super) struct Trickle {
     pub(super) bytes: usize,
     pub(super) pause: Duration,
-    /// From here on it comes as fast as it can.
+    /// Throttling stops once this is set.
     pub(super) until: Arc<AtomicBool>,
 }
 
@@ -48,7 +49,7 @@ impl Answer {
 }
 
 impl Request {
-    /// From which byte on it asks.
+    /// Returns the start offset of the `Range` header.
     pub(super) fn start(&self) -> usize {
         let range = self.headers.get("range");
         range.map_or(0, |it| it.trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap())
@@ -72,14 +73,15 @@ impl Answer {
 
 type Handler = dyn Fn(&Request, usize) -> Answer + Send + Sync;
 
-/// Answers on loopback, a thread per connection, until the process ends.
+/// Serves on loopback, with one thread per connection, until the process exits.
 pub(super) struct Fake {
     pub(super) address: SocketAddr,
     log: Arc<Mutex<Vec<Request>>>,
 }
 
 impl Fake {
-    /// `handler` gets the request and how many with the same line came before.
+    /// `handler` receives the request and the number of earlier requests with the same request
+    /// line.
     pub(super) fn start(
         handler: impl Fn(&Request, usize) -> Answer + Send + Sync + 'static,
     ) -> Self {
@@ -96,8 +98,8 @@ impl Fake {
         Self { address, log }
     }
 
-    /// The same with one request at a time. After each answer that is cut nobody listens for `away`,
-    /// as when a registry starts again.
+    /// Like `start`, but serves one request at a time. After each truncated response, stops
+    /// listening for `away` to simulate a registry restart.
     pub(super) fn start_falling(
         away: Duration,
         handler: impl Fn(&Request, usize) -> Answer + Send + Sync + 'static,
@@ -124,14 +126,14 @@ impl Fake {
     }
 }
 
-/// How much of an answer was sent.
+/// Whether a response was sent in full.
 #[derive(PartialEq, Eq)]
 enum Sent {
     Whole,
     Cut,
 }
 
-/// One request per connection; what does not look like HTTP (a TLS hello) is cut off.
+/// Serves one request. Closes the connection on non-HTTP input, such as a TLS hello.
 fn talk(mut stream: TcpStream, handler: &Handler, log: &Mutex<Vec<Request>>) -> Option<Sent> {
     let mut reader = BufReader::new(stream.try_clone().ok()?);
     let mut line = String::new();

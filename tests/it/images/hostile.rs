@@ -1,4 +1,5 @@
-//! Archives that lie, escape or explode. Each gets a clear error and leaves nothing.
+//! Tests malformed archives, path traversal and decompression bombs. Each must give a clear error
+//! and leave no files behind.
 
 use std::fs;
 
@@ -8,7 +9,7 @@ use skep::host::images::{ErrorKind, ImageStore, Limits, Platform, RegistryConfig
 use super::archive::{Head, Tar, configuration, docker_archive, gzip, manifest, sha256, zstd};
 use super::{Dir, config, inventory, open};
 
-/// The archive is refused with this text, and the store is as it was.
+/// Asserts that the archive is rejected with this text and the store is unchanged.
 fn refused(store: &ImageStore, dir: &Dir, what: &str, archive: &[u8], want: &str) {
     let before = inventory(&dir.path("store"));
     let error = store.load(archive, &mut |_| {}).expect_err(what);
@@ -19,7 +20,7 @@ fn refused(store: &ImageStore, dir: &Dir, what: &str, archive: &[u8], want: &str
     assert!(store.list().is_empty(), "{what}");
 }
 
-/// A name, the archive or layer, and what the error says.
+/// The case name, the archive or layer, and the expected error text.
 type Case<'a> = (&'a str, Vec<u8>, &'a str);
 
 fn refused_layers(cases: Vec<Case<'_>>) {
@@ -81,7 +82,7 @@ fn layers_cannot_leave_their_root() {
     ]);
 }
 
-/// One file, its size told by these bytes.
+/// Returns a tar of one file with these raw bytes in its size field.
 fn sized(size: &[u8]) -> Vec<u8> {
     let mut tar = Tar::default().file("f", b"data").end();
     tar[124..124 + size.len()].copy_from_slice(size);
@@ -92,7 +93,7 @@ fn sized(size: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn headers_of_layers_are_never_believed() {
+fn invalid_layer_headers_are_rejected() {
     let new = Tar::default;
     let huge = "x".repeat(5_000);
     let mut flipped = new().file("f", b"x").end();
@@ -134,7 +135,7 @@ fn headers_of_layers_are_never_believed() {
 }
 
 #[test]
-fn links_may_lead_anywhere_and_what_goes_through_them_stays_inside() {
+fn writes_through_symlinks_stay_inside_the_layer() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     let sentinel = dir.path("sentinel");
@@ -169,7 +170,7 @@ fn refused_archives(cases: Vec<Case<'_>>) {
 }
 
 #[test]
-fn archives_cannot_lie_about_digests() {
+fn archive_digests_are_verified() {
     let layer = Tar::default().file("f", b"honest").end();
     let other = Tar::default().file("f", b"other").end();
     let config = configuration(std::slice::from_ref(&layer));
@@ -195,7 +196,7 @@ fn archives_cannot_lie_about_digests() {
 }
 
 #[test]
-fn archives_cannot_lead_out_nor_end_early() {
+fn escaping_or_truncated_archives_are_rejected() {
     let honest = docker_archive(&[Tar::default().file("f", b"x").end()], &["a:1"]);
     let name = "manifest.json";
     let link = |to: &str| Tar::default().symlink(name, to);
@@ -217,7 +218,7 @@ fn archives_cannot_lead_out_nor_end_early() {
 }
 
 #[test]
-fn layouts_cannot_lie() {
+fn oci_layout_digests_and_sizes_are_verified() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     let layer = Tar::default().file("f", b"honest").end();
@@ -297,7 +298,7 @@ fn bombs_hit_named_limits() {
     refused(&store, &dir, "many files", &many, "the archive exceeds the limit of 50 entries");
     let long = Tar::default().file("manifest.json", &vec![b' '; 65 << 10]).end();
     refused(&store, &dir, "long manifest", &long, "manifest.json in the archive exceeds the limit");
-    // A window larger than a small board has memory for.
+    // The window exceeds the memory of a small board.
     let wide = zstd(&vec![0; 40 << 20], 27);
     refused(&store, &dir, "zstd window", &compressed(&zeros, wide), "archive");
 }
@@ -306,7 +307,8 @@ fn bombs_hit_named_limits() {
 fn trees_deeper_than_descriptors_are_unpacked_and_removed() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
-    // Each link leads to the bottom of what is there, so the tree grows past any path's length.
+    // Each symlink points to the deepest directory so far, so the tree outgrows the maximum path
+    // length.
     let step = vec!["d"; 200].join("/");
     let mut tar = Tar::default().gnu_long(b'L', &step).dir("x", 0o755);
     tar = tar.gnu_long(b'K', &step).symlink("s0", "x");

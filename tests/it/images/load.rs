@@ -1,4 +1,4 @@
-//! Archives of independent writers, in every form and from a stream.
+//! Loads archives written by other tools, in every format and from a stream.
 
 use std::fs;
 use std::io::Write;
@@ -50,7 +50,7 @@ fn docker_and_oci_archives_load_in_every_compression_from_a_socket() {
 }
 
 #[test]
-fn a_tag_moves_and_what_has_no_name_is_told_by_id() {
+fn load_moves_tags_and_reports_untagged_images_by_id() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     let archive = |text: &str, tags: &[&str]| {
@@ -72,7 +72,7 @@ fn a_tag_moves_and_what_has_no_name_is_told_by_id() {
     let LoadedName::Id(id) = loaded[0] else { panic!("{loaded:?}") };
     assert_eq!(loaded[0].to_string(), format!("Loaded image ID: {id}"));
     assert!(store.resolve(&id.to_string()).unwrap().repo_tags.is_empty());
-    // Layers that are the same are there once.
+    // Identical layers are stored once.
     let layer = Tar::default().file("shared", b"x").end();
     let top = Tar::default().file("top", b"x").end();
     store.load(&docker_archive(std::slice::from_ref(&layer), &["c:1"])[..], &mut |_| {}).unwrap();
@@ -80,6 +80,6 @@ fn a_tag_moves_and_what_has_no_name_is_told_by_id() {
     let before = count();
     store.load(&docker_archive(&[layer.clone(), top, layer], &["c:2"])[..], &mut |_| {}).unwrap();
     assert_eq!(count(), before + 1);
-    // The kernel refuses one that is named twice.
+    // The kernel rejects a layer that is listed twice.
     assert_eq!(store.layers(&store.resolve("c:2").unwrap()).unwrap().len(), 2);
 }

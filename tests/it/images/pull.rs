@@ -29,7 +29,7 @@ fn statuses(events: &[PullEvent]) -> Vec<String> {
 }
 
 #[test]
-fn images_come_over_http_in_both_formats_and_are_told_in_dockers_words() {
+fn pull_supports_both_formats_and_reports_docker_statuses() {
     let (dir, registry) = (Dir::new(), Registry::start(""));
     let image = busybox_layout(&dir);
     for format in ["oci", "v2s2"] {
@@ -81,14 +81,14 @@ fn images_come_over_http_in_both_formats_and_are_told_in_dockers_words() {
         for name in [by_digest, record.id.to_string(), record.id.hex(), record.id.short()] {
             assert_eq!(store.resolve(&name).unwrap().id, record.id, "{name}");
         }
-        // A second start finds it again.
+        // The image is still there after reopening the store.
         drop(store);
         let store = open(&dir.path(&format!("store-{format}")));
         assert_eq!(store.list(), [record]);
     }
 }
 
-/// An image of these layers as the paths of a registry.
+/// Maps registry paths to contents for an image with these layers.
 pub(super) fn image_paths(name: &str, layers: &[Vec<u8>]) -> BTreeMap<String, Vec<u8>> {
     let config = configuration(layers);
     let blobs: Vec<_> = layers.iter().map(|layer| gzip(layer)).collect();
@@ -116,7 +116,7 @@ pub(super) fn blob_path(paths: &BTreeMap<String, Vec<u8>>) -> String {
 }
 
 #[test]
-fn a_download_that_breaks_goes_on_where_it_stopped() {
+fn interrupted_download_resumes() {
     let paths = image_paths("a", &[noise_layer(3 << 20)]);
     let blob = blob_path(&paths);
     for ranges in [true, false] {
@@ -146,7 +146,7 @@ fn a_download_that_breaks_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn a_registry_that_starts_again_loses_nothing_of_a_download() {
+fn download_resumes_after_registry_restart() {
     let paths = image_paths("a", &[noise_layer(3 << 20)]);
     let blob = blob_path(&paths);
     let layer = blob.clone();
@@ -156,7 +156,7 @@ fn a_registry_that_starts_again_loses_nothing_of_a_download() {
         answer.send = if request.path == layer && before == 0 { 700_000 } else { usize::MAX };
         answer
     });
-    // It is asked again after 50 ms, when nobody listens, and then for more than a second.
+    // The first retry, after 50 ms, is refused. Retries then continue for more than a second.
     let registry = RegistryConfig { backoff: Duration::from_millis(50), ..config() };
     let dir = Dir::new();
     let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
@@ -167,7 +167,7 @@ fn a_registry_that_starts_again_loses_nothing_of_a_download() {
 }
 
 #[test]
-fn what_the_registry_gives_is_never_believed() {
+fn registry_content_is_verified() {
     let honest = image_paths("a", &[noise_layer(100_000)]);
     let blob = blob_path(&honest);
     let manifest_path = "/v2/a/manifests/1".to_owned();
@@ -220,7 +220,7 @@ fn what_the_registry_gives_is_never_believed() {
         }
         assert!(store.list().is_empty(), "{what}");
     }
-    // The digest of a reference is checked against the bytes, and so is what the header says.
+    // Both the reference's digest and the digest header are verified against the content.
     for (suffix, header) in
         [(format!("@sha256:{}", "0".repeat(64)), None), (":1".to_owned(), Some("0"))]
     {
@@ -241,7 +241,7 @@ fn what_the_registry_gives_is_never_believed() {
 }
 
 #[test]
-fn the_image_of_the_best_platform_is_taken() {
+fn pull_selects_the_best_platform() {
     let machines = [("arm", "v6"), ("arm", "v7"), ("arm64", "v8"), ("amd64", "")];
     let mut paths = BTreeMap::new();
     let mut entries = Vec::new();
@@ -286,7 +286,7 @@ fn the_image_of_the_best_platform_is_taken() {
         assert_eq!((told.digest.hex(), told.platforms.len()), (digest.clone(), 4));
         assert_eq!(told.media_type, "application/vnd.oci.image.index.v1+json");
     }
-    // Another machine's, when it is asked for by name.
+    // Another platform can be requested explicitly.
     let dir = Dir::new();
     let store =
         ImageStore::open(&dir.path("store"), Platform::linux("amd64", ""), config()).unwrap();
@@ -311,7 +311,7 @@ fn the_image_of_the_best_platform_is_taken() {
 }
 
 #[test]
-fn tokens_and_passwords_are_asked_for_and_given() {
+fn pull_authenticates_with_tokens_and_passwords() {
     let paths = image_paths("own/a", &[Tar::default().file("f", b"x").end()]);
     let fake = Fake::start(move |request, _| {
         let authorization = request.headers.get("authorization").map_or("", String::as_str);
@@ -373,7 +373,7 @@ fn tokens_and_passwords_are_asked_for_and_given() {
 }
 
 #[test]
-fn absent_things_and_passing_troubles() {
+fn pull_handles_missing_images_and_transient_errors() {
     let paths = image_paths("a", &[Tar::default().file("f", b"x").end()]);
     let fake = Fake::start(move |request, before| match paths.get(&request.path) {
         None => Answer::new(404, br#"{"errors":[{"code":"MANIFEST_UNKNOWN"}]}"#),
@@ -398,7 +398,7 @@ fn absent_things_and_passing_troubles() {
     let error = store.pull(&reference, None, &mut |_| {}).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().starts_with("cannot get manifest http://"), "{error}");
-    // A registry that takes the connection and says nothing.
+    // A registry that accepts the connection and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let quick = RegistryConfig {
         read_timeout: Duration::from_millis(100),
@@ -413,7 +413,7 @@ fn absent_things_and_passing_troubles() {
     time_budget(start.elapsed(), Duration::from_secs(5));
 }
 
-/// A key and a certificate for 10.99.0.1, signed by an authority of one's own.
+/// Creates a key and a certificate for 10.99.0.1, signed by a private CA.
 fn certificates(dir: &Dir) -> String {
     let path = |name: &str| dir.path(name).display().to_string();
     let openssl = |line: &str| {
@@ -435,8 +435,8 @@ fn certificates(dir: &Dir) -> String {
 }
 
 #[test]
-fn https_is_checked_against_ones_own_authority() {
-    // An address that is not loopback, in a network namespace of this thread.
+fn https_is_verified_against_a_custom_ca() {
+    // Use a non-loopback address in a network namespace private to this thread.
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
     run("ip", &["link", "set", "lo", "up"]);
     run("ip", &["address", "add", "10.99.0.1/32", "dev", "lo"]);
@@ -469,7 +469,7 @@ fn https_is_checked_against_ones_own_authority() {
 }
 
 #[test]
-fn where_nobody_listens_nothing_is_tried_again() {
+fn connection_refused_is_not_retried() {
     let dir = Dir::new();
     let registry = RegistryConfig { backoff: Duration::from_secs(60), ..config() };
     let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();

@@ -1,4 +1,4 @@
-//! Registries that send their clients elsewhere, and what becomes of the login then.
+//! Tests how credentials are handled across registry redirects.
 
 use skep::host::images::{Credentials, ErrorKind};
 use skep::model::image_ref::Reference;
@@ -8,7 +8,7 @@ use super::fake::{Answer, Fake, Request};
 use super::pull::image_paths;
 use super::{Dir, open};
 
-/// `user:secret`, as it is sent.
+/// The `Authorization` header for `user:secret`.
 const LOGIN: &str = "Basic dXNlcjpzZWNyZXQ=";
 
 fn credentials() -> Credentials {
@@ -19,7 +19,7 @@ fn login_of(request: &Request) -> &str {
     request.headers.get("authorization").map_or("", String::as_str)
 }
 
-/// Wants a token of the service on the same host.
+/// Returns a bearer challenge for the token service on the same host.
 fn challenge(request: &Request) -> Answer {
     let realm = format!("Bearer realm=\"http://{}/token\"", request.headers["host"]);
     Answer::new(401, b"{}").header("WWW-Authenticate", &realm)
@@ -30,7 +30,7 @@ fn moved(to: &str) -> Answer {
 }
 
 #[test]
-fn another_host_gets_no_login() {
+fn credentials_are_not_sent_to_another_host() {
     let other = Fake::start(|request, _| {
         let is_token = request.path.starts_with("/token");
         if is_token { Answer::new(200, br#"{"token":"tok"}"#) } else { challenge(request) }
@@ -48,10 +48,10 @@ fn another_host_gets_no_login() {
 }
 
 #[test]
-fn the_login_goes_along_within_one_host_and_not_to_the_storage_beside_it() {
+fn credentials_follow_same_host_redirects_but_not_to_blob_storage() {
     let paths = image_paths("new", &[Tar::default().file("f", b"x").end()]);
     let blobs = paths.clone();
-    // As storage does whose addresses are signed.
+    // Behaves like storage that uses signed URLs.
     let storage = Fake::start(move |request, _| match login_of(request) {
         "" => Answer::new(200, &blobs[&request.path]),
         _ => Answer::new(400, b"only one way to log in is allowed"),

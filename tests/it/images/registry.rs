@@ -1,4 +1,4 @@
-//! Debian's registry as a process of the test.
+//! Runs Debian's registry as a child process.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use super::Dir;
 
-/// An address of loopback for one registry alone: the port that was free there is free still when the
-/// registry takes it, whatever other tests and other runs listen on.
+/// Returns a loopback address unique to one registry, so that other tests and runs cannot take the
+/// chosen port before the registry binds it.
 fn own_address() -> Ipv4Addr {
     static NEXT: AtomicU8 = AtomicU8::new(2);
     let [.., high, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high, low, NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// A registry on a free port of loopback; ends with its owner.
+/// A registry on a free loopback port, killed on drop.
 pub(super) struct Registry {
     child: Child,
     pub(super) address: SocketAddr,
@@ -30,7 +30,7 @@ impl Registry {
         Self::start_at(&format!("{}:0", own_address()), extra, "")
     }
 
-    /// On a free port of another address; `http` goes into that section.
+    /// Starts on a free port of `address`. `http` is added to the configuration's `http` section.
     pub(super) fn start_at(address: &str, extra: &str, http: &str) -> Self {
         let dir = Dir::new();
         let address = TcpListener::bind(address).unwrap().local_addr().unwrap();

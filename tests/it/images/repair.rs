@@ -1,4 +1,4 @@
-//! Damaged files of an image that is pulled or loaded once more.
+//! Checks that pulling or loading an image again repairs its corrupt files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ fn damage_blobs(root: &Path) {
     }
 }
 
-/// Every blob is what its name says, and nothing is left over.
+/// Asserts that every blob matches its digest and no temporary files remain.
 fn check_blobs(root: &Path) {
     for path in blobs(root) {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
@@ -38,7 +38,7 @@ fn content(store: &ImageStore, name: &str) -> Result<String, String> {
 }
 
 #[test]
-fn pulling_again_repairs_what_the_disk_has_changed() {
+fn pulling_again_repairs_corruption() {
     let paths = image_paths("a", &[Tar::default().file("f", b"x").end()]);
     let fake = Fake::start(move |request, _| {
         paths.get(&request.path).map_or(Answer::new(404, b""), |bytes| Answer::new(200, bytes))
@@ -51,7 +51,8 @@ fn pulling_again_repairs_what_the_disk_has_changed() {
     let image = store.resolve(&name).unwrap();
     let layer = root.join("layers").join(image.layers[0].diff_id.hex());
 
-    // Manifest, configuration and layer; and the layer's files are gone, so that its blob is needed.
+    // Corrupt the manifest, configuration and layer blobs. Remove the unpacked layer so that its
+    // blob is needed.
     assert_eq!(blobs(&root).len(), 3);
     damage_blobs(&root);
     fs::remove_dir_all(layer.join("fs")).unwrap();
@@ -62,7 +63,7 @@ fn pulling_again_repairs_what_the_disk_has_changed() {
     assert!(store.configuration(image.id).unwrap().is_some());
     assert_eq!(content(&store, &name).unwrap(), "x");
 
-    // Only the note beside its files is left of a layer, and its blob is whole.
+    // Only the layer's metadata remains, but its blob is intact.
     fs::remove_dir_all(layer.join("fs")).unwrap();
     let before = fake.requests().len();
     assert_eq!(content(&store, &name).unwrap(), "x", "unpacked again");
@@ -71,7 +72,7 @@ fn pulling_again_repairs_what_the_disk_has_changed() {
 }
 
 #[test]
-fn loading_again_repairs_what_the_disk_has_changed() {
+fn loading_again_repairs_corruption() {
     let archive = docker_archive(&[Tar::default().file("f", b"x").end()], &["a:1"]);
     let dir = Dir::new();
     let root = dir.path("store");

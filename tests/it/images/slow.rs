@@ -15,7 +15,8 @@ use super::pull::{blob_path, image_paths, noise_layer, pull};
 use super::{Dir, config};
 use crate::api::Server;
 
-/// A store with limits that a test can wait for: at least 10 bytes/ms, slow below 200; one slot.
+/// Opens a store with short timeouts: a minimum rate of 10 bytes/ms, slow below 200, and one
+/// download permit.
 fn impatient(dir: &Dir, attempts_max: u32) -> ImageStore {
     let pace = PaceLimits {
         window: Duration::from_millis(100),
@@ -27,7 +28,7 @@ fn impatient(dir: &Dir, attempts_max: u32) -> ImageStore {
     ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap()
 }
 
-/// A registry of one image of which the paths that `slow` names come as `trickle` says.
+/// Starts a registry with one image and throttles the paths that `is_slow` selects.
 fn trickling(trickle: Trickle, is_slow: fn(&str, &str) -> bool) -> (Fake, String) {
     let paths = image_paths("a", &[noise_layer(3 << 20)]);
     let blob = blob_path(&paths);
@@ -41,7 +42,7 @@ fn trickling(trickle: Trickle, is_slow: fn(&str, &str) -> bool) -> (Fake, String
 }
 
 #[test]
-fn a_registry_that_trickles_is_given_up() {
+fn pull_from_too_slow_registry_is_aborted() {
     let trickle = |bytes| Trickle {
         bytes,
         pause: Duration::from_millis(10),
@@ -63,7 +64,7 @@ fn a_registry_that_trickles_is_given_up() {
 }
 
 #[test]
-fn a_slow_download_keeps_no_slot_from_others() {
+fn slow_download_releases_its_permit() {
     let until = Arc::new(AtomicBool::new(false));
     let trickle =
         Trickle { bytes: 1_000, pause: Duration::from_millis(10), until: Arc::clone(&until) };
@@ -76,7 +77,7 @@ fn a_slow_download_keeps_no_slot_from_others() {
     let store = impatient(&dir, 20);
     let name = format!("{}/a:1", slow.address);
     std::thread::scope(|scope| {
-        // Two of the same image: the second waits for the first, and that takes no slot either.
+        // Pull the same image twice. The second pull waits for the first without holding a permit.
         let both = [0, 1].map(|_| scope.spawn(|| pull(&store, &name).0));
         let deadline = Instant::now() + Duration::from_secs(30);
         while !slow.requests().iter().any(|request| request.path == blob) {
@@ -94,7 +95,7 @@ fn a_slow_download_keeps_no_slot_from_others() {
     });
 }
 
-/// Waits until `done`; whether it came to that.
+/// Waits until `done` returns true. Returns false on timeout.
 fn comes(done: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !done() && Instant::now() < deadline {
@@ -104,8 +105,8 @@ fn comes(done: impl Fn() -> bool) -> bool {
 }
 
 #[test]
-fn who_does_not_read_how_far_a_pull_is_holds_up_no_other() {
-    // They have more to tell than waits for anybody.
+fn blocked_progress_reader_does_not_block_other_pulls() {
+    // These layers produce more progress events than are buffered.
     let layers: Vec<_> = (1..=40).map(|n| noise_layer(n << 3)).collect();
     let paths = image_paths("a", &layers);
     let fake = Fake::start(move |request, _| {
@@ -138,7 +139,7 @@ fn who_does_not_read_how_far_a_pull_is_holds_up_no_other() {
 }
 
 #[test]
-fn a_pull_that_nobody_wants_any_more_ends() {
+fn cancelled_pull_stops() {
     let until = Arc::new(AtomicBool::new(false));
     let trickle =
         Trickle { bytes: 1_000, pause: Duration::from_millis(10), until: Arc::clone(&until) };
@@ -160,7 +161,7 @@ fn a_pull_that_nobody_wants_any_more_ends() {
 }
 
 #[test]
-fn a_pull_ends_with_its_client() {
+fn pull_stops_when_its_client_disconnects() {
     let until = Arc::new(AtomicBool::new(false));
     let trickle =
         Trickle { bytes: 1_000, pause: Duration::from_millis(10), until: Arc::clone(&until) };
@@ -179,7 +180,8 @@ fn a_pull_ends_with_its_client() {
     assert!(asked(1));
     let mut second = client();
     drop(first);
-    // It waits for the first one's layer, and would find it here if that had come to its end.
+    // The second pull waits for the first pull's layer, and would not request it if that download
+    // had completed.
     let again = asked(2);
     until.store(true, Ordering::SeqCst);
     let mut said = String::new();
@@ -188,10 +190,10 @@ fn a_pull_ends_with_its_client() {
 }
 
 #[test]
-fn three_layers_come_at_once_and_no_more() {
+fn at_most_three_layers_download_concurrently() {
     let layers: Vec<_> = (1..=6).map(|n| noise_layer(n << 10)).collect();
     let paths = image_paths("a", &layers);
-    // How many blobs are asked for now, and the most that were.
+    // The current and peak number of concurrent blob requests.
     let counts = Arc::new((Mutex::new((0, 0)), Condvar::new()));
     let shared = Arc::clone(&counts);
     let fake = Fake::start(move |request, _| {
@@ -201,7 +203,7 @@ fn three_layers_come_at_once_and_no_more() {
             let mut counts = lock.lock().unwrap();
             *counts = (counts.0 + 1, counts.1.max(counts.0 + 1));
             came.notify_all();
-            // Each waits a while for a fourth, which must not come.
+            // Each request waits briefly for a fourth, which must not arrive.
             let wait = Duration::from_millis(300);
             let (mut counts, _) = came.wait_timeout_while(counts, wait, |it| it.0 < 4).unwrap();
             counts.0 -= 1;

@@ -1,4 +1,5 @@
-//! Names, removal and garbage; damaged files; full disks; the program's own image.
+//! Tests image tags, removal, pruning, corrupt files, full disks and the built-in `skep/hello`
+//! image.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,7 +39,7 @@ fn count(dir: &Path) -> usize {
 }
 
 #[test]
-fn removal_speaks_dockers_words_and_keeps_what_is_needed() {
+fn removal_uses_docker_messages_and_keeps_needed_layers() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     load(&store, &[("base", "x"), ("top", "1")], &["a:1", "a:2", "b:1"]);
@@ -159,7 +160,7 @@ fn prune_in_a_loop_during_a_hundred_pulls_and_creates_loses_nothing() {
         let reference = Reference::parse(&reference).unwrap();
         let (id, lease) = loop {
             let id = store.pull(&reference, None, &mut |_| {}).unwrap().id;
-            // A prune may come between the pull and the lease: whoever creates pulls again.
+            // A prune can run between the pull and the lease, in which case the caller pulls again.
             match store.lease(id) {
                 Ok(lease) => break (id, lease),
                 Err(e) => assert_eq!(e.kind(), ErrorKind::NotFound),
@@ -204,7 +205,7 @@ pub(super) fn flip(path: &Path) {
 }
 
 #[test]
-fn damaged_files_are_found_and_made_again_where_a_copy_exists() {
+fn corrupt_files_are_detected_and_rebuilt_from_copies() {
     let dir = Dir::new();
     let root = dir.path("store");
     load(&open(&root), &[("f", "one"), ("g", "two")], &["a:1"]);
@@ -238,7 +239,7 @@ fn damaged_files_are_found_and_made_again_where_a_copy_exists() {
     let error = store.layers(&whole).unwrap_err().to_string();
     assert!(error.contains("is damaged: its bytes do not match its digest"), "{error}");
     assert!(!layer.exists());
-    // Without any copy the image is gone, told, and the others stay.
+    // Without an intact copy the image is dropped, and the others remain.
     flip(&path);
     flip(&root.join("blobs/sha256").join(whole.id.hex()));
     let store = open(&root);
@@ -247,7 +248,7 @@ fn damaged_files_are_found_and_made_again_where_a_copy_exists() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_or_is_of_another_release_is_like_a_damaged_one() {
+fn unreadable_or_incompatible_file_is_treated_as_corrupt() {
     let dir = Dir::new();
     let root = dir.path("store");
     load(&open(&root), &[("f", "one")], &["a:1"]);
@@ -259,7 +260,7 @@ fn a_file_that_cannot_be_read_or_is_of_another_release_is_like_a_damaged_one() {
         ledger::write(path, kind, 99, "of another release").unwrap();
         assert_eq!(open(&root).resolve("a:1").unwrap(), whole);
     }
-    // Reading a folder fails as reading a bad block does.
+    // Reading a directory simulates a bad block.
     for path in [record, root.join("names")] {
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
@@ -268,7 +269,7 @@ fn a_file_that_cannot_be_read_or_is_of_another_release_is_like_a_damaged_one() {
 }
 
 #[test]
-fn a_task_means_no_image_whose_id_only_begins_as_its_name() {
+fn task_images_do_not_resolve_by_id_prefix() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     load(&store, &[("f", "one")], &["a:1"]);
@@ -281,7 +282,7 @@ fn a_task_means_no_image_whose_id_only_begins_as_its_name() {
 }
 
 #[test]
-fn what_a_power_cut_leaves_is_swept_and_never_used() {
+fn leftovers_of_power_loss_are_removed() {
     let dir = Dir::new();
     let root = dir.path("store");
     load(&open(&root), &[("f", "one")], &["a:1"]);
@@ -296,7 +297,7 @@ fn what_a_power_cut_leaves_is_swept_and_never_used() {
     assert_eq!(store.list().len(), 1);
 }
 
-/// A small file system on a directory.
+/// A small tmpfs, unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -315,7 +316,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_full_disk_is_told_leaves_nothing_half_and_passes() {
+fn full_disk_is_reported_and_leaves_no_partial_files() {
     let (dir, registry) = (Dir::new(), Registry::start(""));
     let disk = SmallDisk::new(&dir.path("small"), "6m");
     let root = disk.0.join("store");
@@ -339,7 +340,7 @@ fn a_full_disk_is_told_leaves_nothing_half_and_passes() {
         assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
         assert_eq!(inventory(&root), before, "round {round}");
     }
-    // Not one byte left: names cannot change, and what is there stays.
+    // With no space at all, tagging fails and existing tags remain.
     let filler = disk.0.join("filler");
     let mut file = fs::File::create(&filler).unwrap();
     while file.write_all(&[1; 4096]).is_ok() {}
@@ -366,7 +367,7 @@ fn the_reserve_of_the_disk_is_kept() {
     assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
 }
 
-/// A child that is killed and reaped with its owner.
+/// A child process that is killed and reaped on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -393,7 +394,7 @@ fn the_program_packs_itself_and_runs_as_process_one() {
     let root = store.layers(&record).unwrap().remove(0);
     assert_eq!(fs::read(root.join("skep")).unwrap(), fs::read(&program).unwrap());
 
-    // Free on every address, as hello listens on all of them.
+    // The port must be free on every address, because hello listens on all of them.
     let port = TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port();
     let child = Command::new("unshare")
         .args([
@@ -429,7 +430,7 @@ fn the_program_packs_itself_and_runs_as_process_one() {
     kill(Pid::from_raw(init), Signal::SIGTERM).unwrap();
     assert!(child.0.wait().unwrap().success(), "SIGTERM ends it although it is process 1");
 
-    // Another version of the program: a new image takes the name, the old one can be pruned.
+    // After an upgrade, a new image takes the tag and the old image can be pruned.
     fs::remove_file(&program).unwrap();
     fs::write(&program, b"another version").unwrap();
     let newer = store.ensure_hello_of(&program).unwrap();
@@ -440,7 +441,7 @@ fn the_program_packs_itself_and_runs_as_process_one() {
 }
 
 #[test]
-fn the_running_program_is_packed_when_its_name_is_asked_for() {
+fn hello_image_is_built_on_demand() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     for name in ["skep/hello", "skep/hello:latest", "docker.io/skep/hello"] {

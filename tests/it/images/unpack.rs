@@ -1,4 +1,4 @@
-//! What a layer may hold, and what overlayfs then shows.
+//! Tests layer unpacking and the resulting overlayfs view.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use skep::host::images::ImageStore;
 use super::archive::{Head, Tar, docker_archive};
 use super::{Dir, busybox_layout, open, run};
 
-/// Loads an image of these layers and gives its directories, top first.
+/// Loads an image with these layers and returns its layer directories, top first.
 fn unpack(store: &ImageStore, layers: &[Vec<u8>]) -> Vec<PathBuf> {
     let archive = docker_archive(layers, &["test:1"]);
     store.load(&archive[..], &mut |_| {}).unwrap();
@@ -41,7 +41,7 @@ impl Drop for Overlay {
     }
 }
 
-/// Every path with what matters of it.
+/// Lists every path with its relevant metadata.
 fn listing(root: &Path) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
@@ -65,11 +65,11 @@ fn listing(root: &Path) -> BTreeMap<String, String> {
     found
 }
 
-/// cap_net_bind_service+p, as the kernel keeps it.
+/// `cap_net_bind_service+p` in the kernel's encoding.
 const CAPABILITY: &[u8] = &[1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 #[test]
-fn everything_a_layer_can_hold_is_kept() {
+fn all_entry_types_and_attributes_are_preserved() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     let long = "n".repeat(120);
@@ -178,7 +178,7 @@ fn whiteouts_hide_what_is_below_and_only_that() {
 }
 
 #[test]
-fn a_layer_that_comes_twice_can_be_mounted_and_counts_last() {
+fn repeated_layer_is_mounted_at_its_last_position() {
     let dir = Dir::new();
     let store = open(&dir.path("store"));
     let base = Tar::default().file("gone", b"base").file("opaque/base", b"x").end();

@@ -1,9 +1,10 @@
-//! Tasks on a machine whose firewall takes nothing new and forwards nothing, as ufw and Docker set it up.
+//! Tests tasks on a host whose firewall drops new inbound and all forwarded traffic, as ufw and
+//! Docker configure it.
 
 use super::mesh::{Node, ask, hear, two_networks};
 use super::*;
 
-/// What comes in by no link of the host's own must be an answer; one address is forbidden to all.
+/// Accepts only loopback and reply traffic, and explicitly blocks forwarding to one address.
 const FIREWALL: &str = "nft 'table ip filter {
     chain INPUT {
         type filter hook input priority 0; policy drop;
@@ -38,7 +39,7 @@ fn behind_a_firewall_tasks_reach_names_services_each_other_and_the_outside() {
                 assert_eq!(ask(to, 80, &[7; 9_000]).unwrap().0, 9_011);
                 sh(&format!("busybox ping -c 1 -W 20 {to}"));
             }
-            // More than one datagram from one socket: the later ones come another way.
+            // Send several datagrams from one socket, because the later ones take a different path.
             let socket = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
             socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
             socket.connect((web, 80)).unwrap();
@@ -59,9 +60,9 @@ fn behind_a_firewall_tasks_reach_names_services_each_other_and_the_outside() {
 }
 
 #[test]
-fn tasks_are_heard_where_sources_are_checked_by_the_mark() {
+fn tasks_work_with_src_valid_mark_and_rp_filter() {
     machine(|root| {
-        // The first as `wg-quick` does it, the second as many distributions do.
+        // `wg-quick` sets the first, and many distributions set the second.
         for setting in ["src_valid_mark", "rp_filter"] {
             sh(&format!("echo 1 >/proc/sys/net/ipv4/conf/all/{setting}"));
         }

@@ -1,4 +1,4 @@
-//! Who reaches whom through the packet rules, tried from inside.
+//! Tests the isolation that the packet rules enforce, from inside task namespaces.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -10,7 +10,7 @@ use super::{DIAL_WAIT, address, cable, dial, inside, machine, serve, sh, up};
 #[test]
 fn a_task_reaches_its_network_and_no_other() {
     machine(|root| {
-        // The LAN has somebody at an address of the network, too, who would be glad to answer.
+        // A LAN host also serves on an address in the network's subnet.
         inside(&cable(root), || {
             sh(&format!("ip addr add {}/32 dev lo", address(1, 77)));
             sh("ip route add 10.210.0.0/16 via 192.0.2.1");
@@ -31,7 +31,8 @@ fn a_task_reaches_its_network_and_no_other() {
         let both = up(&net, 5, &[1, 2]);
         assert_eq!(inside(&both.netns, || dial(address(1, 2), 80)), Some("10.210.1.5".into()));
         assert_eq!(inside(&both.netns, || dial(address(2, 4), 80)), Some("10.210.2.5".into()));
-        // What is sent to an address that no task has leaves by no other way, and the host is told so.
+        // Traffic to an unassigned address does not leak through another route, and the host gets
+        // an unreachable error.
         assert_eq!(inside(&a.netns, || dial(address(1, 77), 80)), None);
         let nobody = (address(1, 77), 80).into();
         let refused = TcpStream::connect_timeout(&nobody, Duration::from_secs(20)).unwrap_err();
@@ -40,7 +41,7 @@ fn a_task_reaches_its_network_and_no_other() {
 }
 
 #[test]
-fn by_the_way_out_tasks_do_not_reach_each_other_and_by_an_internal_network_nobody_else() {
+fn egress_network_isolates_tasks_and_internal_network_blocks_the_host() {
     machine(|root| {
         let net = root.open();
         let gateway = net.names().gateway;
@@ -52,14 +53,14 @@ fn by_the_way_out_tasks_do_not_reach_each_other_and_by_an_internal_network_nobod
         sh("ip addr add 192.0.2.1/24 dev lo");
         let host = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)).unwrap();
         thread::spawn(move || host.incoming().for_each(|stream| drop(stream.unwrap())));
-        // The same after the table was made anew from what the kernel knows.
+        // Repeat after the table is rebuilt from kernel state.
         for net in [net, root.open()] {
             assert_eq!(dial(address(8, 2), 80), Some(gateway.to_string()), "host to task");
             assert_eq!(inside(&a.netns, || dial(address(8, 3), 80)), None, "apart");
             assert_eq!(inside(&a.netns, || dial(gateway, 81)), Some(String::new()), "to the host");
             assert_eq!(dial(address(9, 4), 80), Some(gateway.to_string()), "host to task");
             assert_eq!(inside(&c.netns, || dial(address(9, 5), 80)), Some("10.210.9.4".into()));
-            // Also where it makes itself a way out.
+            // This holds even if the task adds its own default route.
             inside(&c.netns, || {
                 sh(&format!("ip route replace default via {gateway} dev eth0 onlink"))
             });
@@ -77,7 +78,7 @@ fn by_the_way_out_tasks_do_not_reach_each_other_and_by_an_internal_network_nobod
 }
 
 #[test]
-fn a_forged_source_goes_nowhere() {
+fn spoofed_source_addresses_are_dropped() {
     machine(|root| {
         let net = root.open();
         let (a, b, c) = (up(&net, 2, &[1]), up(&net, 3, &[1]), up(&net, 4, &[2]));
@@ -94,7 +95,7 @@ fn a_forged_source_goes_nowhere() {
                 sh(&format!("ip addr replace {source}/32 dev eth0"));
                 let socket = UdpSocket::bind((source, 0)).unwrap();
                 for to in [address(1, 3), address(2, 4), gateway] {
-                    // Its own addresses a task reaches inside; those never leave.
+                    // Packets to the task's own addresses are delivered locally and never leave it.
                     if let Err(error) = socket.send_to(b"forged", (to, 9)) {
                         eprintln!("{source} to {to}: {error}");
                     }
@@ -115,7 +116,7 @@ fn a_forged_source_goes_nowhere() {
         let table = net.names().table.clone();
         let chain = sh(&format!("nft list chain inet {table} from_link"));
         assert!(!chain.contains("packets 0 "), "{chain}");
-        // A task that makes itself an IPv6 address is not heard either.
+        // The task has IPv6 on loopback only.
         inside(&a.netns, || {
             assert_eq!(sh("ip -6 addr show dev eth0"), "");
             assert!(sh("ip -6 addr show dev lo").contains("::1/128"));

@@ -1,5 +1,5 @@
-//! What tasks reach of each other, seen from inside: real namespaces, the real packet rules and a real
-//! proxy, with a table made by hand.
+//! Tests connectivity between tasks with real namespaces, packet rules and proxy, and a hand-built
+//! route table.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -13,10 +13,10 @@ use skep::model::service::{Protocol, PublishMode};
 use super::*;
 use crate::effort::time_budget;
 
-/// Nothing here takes longer on a machine that works.
+/// A timeout that a working host never reaches.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A node: its packet rules, its proxy, and what the proxy knows.
+/// A node's packet rules, proxy and route table.
 pub(super) struct Node<'a> {
     root: &'a Root,
     pub(super) net: Net,
@@ -44,7 +44,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// A task on these networks, in its namespace and in the table, that serves at port 80.
+    /// Adds a task on these networks that serves on port 80. Returns its namespace.
     fn task(&mut self, n: u8, networks: &[u8]) -> PathBuf {
         let endpoint = up(&self.net, n, networks);
         serve(&endpoint.netns, 80);
@@ -62,7 +62,7 @@ impl<'a> Node<'a> {
         endpoint.netns
     }
 
-    /// A service at the address with this host part, and its name.
+    /// Adds a service and its DNS names. `host` is the host part of its virtual IP.
     fn service(&mut self, network: u8, name: &str, host: u8, tasks: &[u8]) {
         let backend = |n: &u8| Backend {
             task: task_id(*n),
@@ -105,7 +105,7 @@ impl Drop for Node<'_> {
     }
 }
 
-/// Answers each datagram with who sent it and what it was.
+/// Replies to each datagram with the sender's address and the payload.
 fn serve_datagrams(netns: &Path) {
     let socket = inside(netns, || UdpSocket::bind("0.0.0.0:80").unwrap());
     thread::spawn(move || {
@@ -117,7 +117,7 @@ fn serve_datagrams(netns: &Path) {
     });
 }
 
-/// What a server says to this client, or how the connection failed.
+/// Connects over TCP and returns the server's response.
 pub(super) fn hear(to: Ipv4Addr, port: u16) -> io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&(to, port).into(), PATIENCE)?;
     stream.set_read_timeout(Some(PATIENCE))?;
@@ -126,7 +126,7 @@ pub(super) fn hear(to: Ipv4Addr, port: u16) -> io::Result<String> {
     Ok(answer)
 }
 
-/// How a client is turned away before it is connected.
+/// Returns the error of a connection attempt that must fail.
 fn refusal(to: Ipv4Addr, port: u16) -> ErrorKind {
     let dialled = TcpStream::connect_timeout(&(to, port).into(), PATIENCE);
     dialled.expect_err("nobody may answer").kind()
@@ -163,7 +163,7 @@ fn services_answer_on_their_own_networks_only() {
         let gateway = node.net.names().gateway.to_string();
         let (web, db) = (address(1, 200), address(2, 200));
         inside(&a, || {
-            // The server sees who it is, also by way of the proxy.
+            // The server sees the client's address, even through the proxy.
             assert_eq!(hear(web, 80).unwrap(), "10.210.1.2");
             assert_eq!(hear(address(1, 3), 80).unwrap(), "10.210.1.2");
             assert_eq!(ask(web, 80, b"hello").unwrap(), (16, "10.210.1.2".to_owned()));
@@ -171,7 +171,8 @@ fn services_answer_on_their_own_networks_only() {
             // A task that reaches itself through its service.
             assert_eq!(hear(address(1, 201), 80).unwrap(), gateway);
             assert_eq!(ask(address(1, 201), 80, b"hello").unwrap().1, gateway);
-            // No task, no port, no such address, another network's service and task.
+            // A service without tasks, a closed port, an unassigned address, and another network's
+            // service and task.
             let not_for_it = [
                 (address(1, 202), 80),
                 (web, 81),
@@ -180,7 +181,8 @@ fn services_answer_on_their_own_networks_only() {
                 (address(2, 4), 80),
             ];
             for (to, port) in not_for_it {
-                // Nobody takes the call and drops it later: what waits for a port would be fooled.
+                // The connection must be refused, not accepted and then closed, which would mislead
+                // clients that wait for a port.
                 let began = Instant::now();
                 assert_eq!(refusal(to, port), ErrorKind::ConnectionRefused, "{to}:{port}");
                 time_budget(began.elapsed(), Duration::from_millis(200));
@@ -206,7 +208,7 @@ fn services_answer_on_their_own_networks_only() {
 }
 
 #[test]
-fn a_program_that_held_the_port_for_tasks_is_not_in_the_way_for_ever() {
+fn proxy_binds_the_mesh_port_once_it_is_free() {
     machine(|root| {
         let held = TcpListener::bind(("0.0.0.0", MESH_PORT)).unwrap();
         let mut node = Node::new(root);
@@ -224,7 +226,7 @@ fn a_program_that_held_the_port_for_tasks_is_not_in_the_way_for_ever() {
 }
 
 #[test]
-fn names_are_those_of_the_askers_networks() {
+fn dns_resolves_only_names_on_the_clients_networks() {
     machine(|root| {
         let mut node = Node::new(root);
         let [a, b, c, both] = two_networks(&mut node);
@@ -255,14 +257,14 @@ fn names_are_those_of_the_askers_networks() {
                 assert_eq!(dig(asked), answer, "{asked}");
             }
             assert!(sh(&format!("dig @{gateway} web AAAA")).contains("status: NOERROR"));
-            // A task that has moved is found again at once.
+            // A TTL of 1 s lets clients find a moved task promptly.
             let kept = sh(&format!("dig +noall +answer @{gateway} web"));
             assert_eq!(kept.split_whitespace().nth(1), Some("1"), "{kept}");
             assert!(sh(&format!("dig +edns=1 +noednsneg @{gateway} web")).contains("BADVERS"));
-            // More than a datagram holds: dig asks again by TCP.
+            // The response exceeds one datagram, so dig retries over TCP.
             assert_eq!(dig("many").split(' ').count(), 199);
             assert!(sh(&format!("busybox nslookup web {gateway}")).contains("10.210.1.200"));
-            // With a source that is another's nothing is heard.
+            // A query with a spoofed source gets no response.
             sh("ip addr add 10.210.2.4/32 dev eth0");
             assert_eq!(dig("+time=2 -b 10.210.2.4 db"), "");
         });
@@ -275,7 +277,7 @@ fn names_are_those_of_the_askers_networks() {
 }
 
 #[test]
-fn the_client_that_a_task_sees_is_what_its_port_says() {
+fn client_address_follows_the_ports_source_mode() {
     machine(|root| {
         let outside = cable(root);
         let mut node = Node::new(root);
@@ -327,7 +329,8 @@ fn the_client_that_a_task_sees_is_what_its_port_says() {
     });
 }
 
-/// An nginx in the task's namespace that tells what the PROXY header said; its process.
+/// Starts an nginx in the task's namespace that returns the address from the PROXY header. Returns
+/// its PID.
 fn proxy_protocol_reader(root: &Root, netns: &Path) -> String {
     let dir = root.0.join("nginx");
     fs::create_dir_all(&dir).unwrap();
@@ -344,7 +347,7 @@ fn proxy_protocol_reader(root: &Root, netns: &Path) -> String {
 }
 
 #[test]
-fn the_rules_are_made_anew_and_the_proxy_replaced_under_open_connections() {
+fn connections_survive_rule_rebuild_and_proxy_upgrade() {
     machine(|root| {
         let mut node = Node::new(root);
         let [a, b, ..] = two_networks(&mut node);
@@ -364,7 +367,7 @@ fn the_rules_are_made_anew_and_the_proxy_replaced_under_open_connections() {
         talk("before");
         drop(root.open());
         talk("after the daemon's restart");
-        // A proxy of another build takes over; its clients find it at once.
+        // A proxy of another build takes over and serves new clients immediately.
         let next = node.config("two");
         node.plane = Some(Dataplane::connect_or_spawn(next).unwrap());
         node.apply();
@@ -376,7 +379,7 @@ fn the_rules_are_made_anew_and_the_proxy_replaced_under_open_connections() {
     });
 }
 
-/// The proxy that the next node finds, with arguments that the daemon does not give.
+/// Starts a proxy with custom arguments, which the next `Node` connects to.
 fn start_proxy(root: &Root, args: &[&str]) {
     let config = root.config();
     fs::create_dir_all(&config.exec_root).unwrap();
@@ -391,7 +394,7 @@ fn start_proxy(root: &Root, args: &[&str]) {
 }
 
 #[test]
-fn a_task_with_many_connections_leaves_room_for_others() {
+fn one_task_cannot_exhaust_the_connection_limit() {
     machine(|root| {
         start_proxy(root, &["--max-flows", "64"]);
         let mut node = Node::new(root);
@@ -415,9 +418,9 @@ fn a_task_with_many_connections_leaves_room_for_others() {
             inside(&other, || assert_eq!(hear(address(1, 200), 80).unwrap(), "10.210.1.2"));
             drop(open);
             services.iter().map(dial).for_each(drop);
-            // A published port is no way around that.
+            // A published port does not bypass the limit.
             let published = SocketAddr::from((gateway, 8_080));
-            // Those beyond its part may be reset before they are told to be open.
+            // Connections beyond the task's share may be reset before `connect` returns.
             let open = (0..80).filter_map(|_| TcpStream::connect(published).ok());
             let open: Vec<TcpStream> = open.collect();
             assert!(open.len() >= 16, "its part: {}", open.len());
@@ -427,9 +430,10 @@ fn a_task_with_many_connections_leaves_room_for_others() {
 }
 
 #[test]
-fn other_names_are_asked_of_the_hosts_servers() {
+fn external_names_are_forwarded_to_the_hosts_resolvers() {
     machine(|root| {
-        // The first server is dead, the second silent, the third answers, and counts.
+        // The first server is down, the second never responds, and the third responds and counts
+        // queries.
         let conf = root.0.join("resolv.conf");
         fs::write(&conf, "nameserver 127.0.0.9\nnameserver 127.0.0.8\nnameserver 127.0.0.2\n")
             .unwrap();
@@ -443,7 +447,7 @@ fn other_names_are_asked_of_the_hosts_servers() {
             while let Ok((length, from)) = server.recv_from(&mut buffer) {
                 count.fetch_add(1, Ordering::Relaxed);
                 let mut answer = buffer[..length].to_vec();
-                // One answer and nothing else: what came behind the question is cut off.
+                // Drop everything after the question and append one answer record.
                 let end = 12 + answer[12..].iter().position(|byte| *byte == 0).unwrap() + 5;
                 answer.truncate(end);
                 answer[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0]);

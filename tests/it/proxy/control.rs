@@ -1,5 +1,5 @@
-//! The control socket: errors the user sees, a daemon that comes back, a binary that is replaced,
-//! and what hostile packets do.
+//! Tests the proxy's control socket: user-visible errors, daemon restarts, binary upgrades and
+//! malformed packets.
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -18,7 +18,7 @@ use skep::model::route::OverlayRoute;
 use super::*;
 
 #[test]
-fn a_port_that_another_program_holds_is_told_and_opened_when_it_is_free() {
+fn port_in_use_is_reported_and_opened_once_free() {
     in_namespace(|| {
         let mut world = World::new();
         let server = echo_task("127.0.0.1:0", "one");
@@ -44,7 +44,7 @@ fn a_port_that_another_program_holds_is_told_and_opened_when_it_is_free() {
 }
 
 #[test]
-fn a_daemon_that_comes_back_finds_its_proxy_and_touches_nothing() {
+fn restarted_daemon_reconnects_without_disrupting_the_proxy() {
     in_namespace(|| {
         let mut world = World::new();
         let server = echo_task("127.0.0.1:0", "one");
@@ -99,7 +99,7 @@ fn two_daemons_that_start_at_once_find_one_proxy() {
 }
 
 #[test]
-fn a_program_that_does_not_start_is_told() {
+fn proxy_start_failure_is_reported() {
     in_namespace(|| {
         let world = World { root: temp_root(), plane: None };
         let mut config = world.config("build-1");
@@ -142,7 +142,7 @@ fn shutdown_ends_it_and_drain_lets_connections_end() {
     });
 }
 
-/// Clients that connect, ask and are answered, without a pause, until told to stop.
+/// Starts clients that send requests continuously until `stop` is set.
 fn load(stop: &Arc<AtomicBool>, answered: &Arc<AtomicU64>) -> Vec<std::thread::JoinHandle<()>> {
     let client = |_| {
         let (stop, answered) = (Arc::clone(stop), Arc::clone(answered));
@@ -202,7 +202,7 @@ fn a_new_binary_takes_over_under_load_without_one_error() {
 }
 
 #[test]
-fn a_table_that_the_kernel_does_not_keep_at_once_is_handed_over() {
+fn table_larger_than_the_socket_buffer_is_handed_over() {
     in_namespace(|| {
         let mut world = World::new();
         let server = echo_task("127.0.0.1:0", "one");
@@ -235,7 +235,7 @@ fn a_shutdown_reaches_a_proxy_that_drains() {
         let first = world.pid();
         let mut open = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut open, 3).unwrap(), "one");
-        // The second one has nothing to drain and ends; the third one still reaches the first.
+        // The second proxy has nothing to drain and exits. The third can still reach the first.
         for build in ["build-2", "build-3"] {
             let before = world.pid();
             world.plane = Some(Dataplane::connect_or_spawn(world.config(build)).unwrap());
@@ -250,7 +250,7 @@ fn a_shutdown_reaches_a_proxy_that_drains() {
 }
 
 #[test]
-fn a_proxy_that_took_over_serves_though_nobody_waits_for_it() {
+fn takeover_completes_after_its_parent_is_killed() {
     in_namespace(|| {
         let mut world = World::new();
         let server = echo_task("127.0.0.1:0", "one");
@@ -301,7 +301,7 @@ fn a_new_binary_that_dies_half_way_changes_nothing() {
         world.routes(&[(tcp(80), &[server]), (tcp(81), &[server])]);
         assert_eq!(name_at("127.0.0.1:81").unwrap(), "one");
         assert_eq!(world.pid(), pid);
-        // Whoever was not handed the sockets cannot claim them.
+        // A peer that did not receive the sockets cannot claim them.
         let channel = Channel::connect(&world.socket()).unwrap();
         channel.send(&Message::TookOver, until).unwrap();
         assert!(matches!(channel.recv(until).unwrap().message, Message::Refused(_)));
@@ -333,20 +333,20 @@ fn hostile_packets_are_refused_and_change_nothing() {
             assert!(malformed, "{:?} {answer:?}", packet.first());
             assert!(matches!(channel.recv(until), Err(ControlError::Gone)));
         }
-        // Descriptors that nobody asked for are closed.
+        // Unexpected descriptors are closed.
         let channel = Channel::connect(&world.socket()).unwrap();
         let null = std::fs::File::open("/dev/null").unwrap();
         let many = [null.as_fd(); 200];
         channel.send_beside(&Message::Query, &many, until).unwrap();
         assert!(matches!(channel.recv(until).unwrap().message, Message::Stats(_)));
-        // A delta to a version that is not in force.
+        // A delta against a version that is not current.
         let delta = table(&[]).since(&table(&[(tcp(80), &[server])]));
         let change = changes(false, 77, 78, delta).remove(0);
         channel.send(&Message::Change(change), until).unwrap();
         let answer = channel.recv(until).unwrap().message;
         assert!(matches!(answer, Message::Refused(r) if r.reason == Reason::OtherVersion));
         drop(channel);
-        // More connections than it takes.
+        // Exceed the connection limit.
         let crowd: Vec<Channel> =
             (0..20).map(|_| Channel::connect(&world.socket()).unwrap()).collect();
         let busy = crowd[19].recv(until).unwrap().message;
@@ -359,7 +359,7 @@ fn hostile_packets_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn another_user_is_not_listened_to() {
+fn control_socket_is_owner_only() {
     in_namespace(|| {
         let world = World::new();
         let mode = std::os::unix::fs::PermissionsExt::mode(

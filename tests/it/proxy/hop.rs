@@ -1,5 +1,5 @@
-//! Streams between the proxies of several nodes, each in a network namespace of its own on one
-//! bridge; there is no daemon.
+//! Tests tunnels between the proxies of several nodes, without daemons. Each node has its own
+//! network namespace on a shared bridge.
 
 mod changes;
 mod datagrams;
@@ -23,7 +23,7 @@ use skep::model::validity::{CERTIFICATE_LIFE, Validity};
 use super::tcp::{after_the_end, pattern, reset};
 use super::*;
 
-/// Where the namespace of this thread can be opened.
+/// The path of this thread's network namespace.
 const OWN: &str = "/proc/thread-self/ns/net";
 
 /// Some nodes on one bridge, and the root that they trust.
@@ -57,7 +57,7 @@ fn identity(authority: &Authority, node: NodeId) -> Identity {
 }
 
 impl Lan {
-    /// To be called in a namespace of its own, which gets the bridge.
+    /// Must be called in a private network namespace, where it creates the bridge.
     fn new(count: usize) -> Self {
         let bridge = File::open(OWN).unwrap();
         let authority = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
@@ -86,12 +86,12 @@ impl Lan {
         lan
     }
 
-    /// What follows happens on this node.
+    /// Moves this thread into the node's network namespace.
     fn enter(&self, node: usize) {
         setns(&self.nodes[node].namespace, CloneFlags::CLONE_NEWNET).unwrap();
     }
 
-    /// Publishes port 80 on a node, with these tasks: where each is, and its address there.
+    /// Publishes port 80 on a node. Each task is given as its node and its address on that node.
     fn publish(&mut self, node: usize, tasks: &[(usize, SocketAddr)]) {
         let mut table = RouteTable::new();
         let backend = |(at, addr): &(usize, SocketAddr)| Backend {
@@ -114,14 +114,14 @@ impl Lan {
         assert_eq!(self.nodes[node].world.plane().set_routes(&table).unwrap().errors, []);
     }
 
-    /// The same tasks on all nodes.
+    /// Publishes the same tasks on all nodes.
     fn publish_everywhere(&mut self, tasks: &[(usize, SocketAddr)]) {
         for node in 0..self.nodes.len() {
             self.publish(node, tasks);
         }
     }
 
-    /// What a node counts of another one.
+    /// Returns `node`'s statistics for its peer `other`.
     fn peer(&mut self, node: usize, other: usize) -> PeerStats {
         let id = self.nodes[other].id;
         let peers = self.nodes[node].world.plane().stats().unwrap().peers;
@@ -172,7 +172,7 @@ fn bodies_pass_unchanged_between_nodes_and_connections_are_used_again() {
 }
 
 #[test]
-fn clients_that_come_all_at_once_are_served_and_one_connection_is_to_spare() {
+fn concurrent_clients_are_served_with_a_spare_connection() {
     in_namespace(|| {
         const CLIENTS: usize = 100;
         let mut lan = Lan::new(2);
@@ -189,7 +189,7 @@ fn clients_that_come_all_at_once_are_served_and_one_connection_is_to_spare() {
 }
 
 #[test]
-fn ends_and_resets_reach_the_other_node() {
+fn half_closes_and_resets_propagate_between_nodes() {
     in_namespace(|| {
         let mut lan = Lan::new(2);
         lan.enter(1);
@@ -256,7 +256,7 @@ fn a_task_that_left_or_does_not_answer_is_replaced() {
         lan.enter(2);
         let good = echo_task("127.0.0.1:0", "two");
         let (gone, refusing) = (addr("127.0.0.1:7"), addr("127.0.0.1:9"));
-        // Node 1 has one task that nobody listens for, and knows nothing of the other.
+        // Node 1 has one task that is not listening, and does not know about the other.
         lan.publish(1, &[(1, refusing), (2, good)]);
         lan.publish(2, &[(2, good)]);
         lan.publish(0, &[(1, gone), (1, refusing), (2, good)]);
@@ -265,7 +265,8 @@ fn a_task_that_left_or_does_not_answer_is_replaced() {
             assert_eq!(name_at("127.0.0.1:80").unwrap(), "two");
         }
         assert_eq!((lan.peer(0, 1).accepted, lan.peer(0, 2).accepted), (0, 30));
-        // Nobody is left: the client waits a moment for better routes, and gets them.
+        // With no usable backend, the client waits briefly and is served once the routes are
+        // updated.
         lan.publish(0, &[(1, gone)]);
         let waiting = std::thread::spawn(|| name_at("127.0.0.1:80").unwrap());
         lan.publish(0, &[(1, gone), (2, good)]);
@@ -274,7 +275,7 @@ fn a_task_that_left_or_does_not_answer_is_replaced() {
 }
 
 #[test]
-fn a_node_that_loses_its_link_costs_only_what_it_had_accepted() {
+fn node_link_failure_affects_only_its_accepted_connections() {
     in_namespace(|| {
         let mut lan = Lan::new(3);
         lan.enter(1);
@@ -285,7 +286,7 @@ fn a_node_that_loses_its_link_costs_only_what_it_had_accepted() {
         lan.enter(0);
         let (mut open, mut names) = (Vec::new(), Vec::new());
         let count = |names: &[String], of: &str| names.iter().filter(|name| *name == of).count();
-        // Who waits too long for a first connection with one node goes to the other.
+        // A client that waits too long for the first connection to one node is sent to the other.
         eventually("both have some", || {
             let mut stream = connect("127.0.0.1:80");
             names.push(read_name(&mut stream, 3).unwrap());
@@ -312,8 +313,8 @@ fn a_node_that_loses_its_link_costs_only_what_it_had_accepted() {
     });
 }
 
-/// What `ab` sees while a node loses its link: at most as many requests fail as that node had accepted
-/// and not answered, by the count that the proxy tells.
+/// Simulates `ab` while a node's interface goes down. Failures must not exceed the requests that
+/// the node had accepted but not answered, by the proxy's count.
 #[test]
 fn requests_fail_only_where_the_lost_node_had_taken_them() {
     in_namespace(|| {
@@ -324,7 +325,7 @@ fn requests_fail_only_where_the_lost_node_had_taken_them() {
         let two = echo_task("127.0.0.2:0", "two");
         lan.publish_everywhere(&[(1, one), (2, two)]);
         lan.enter(0);
-        // The clients go on until this is dropped.
+        // The clients run until this is dropped.
         let work = std::sync::Arc::new(());
         let client = |_| {
             let work = std::sync::Arc::downgrade(&work);
@@ -356,10 +357,10 @@ fn requests_fail_only_where_the_lost_node_had_taken_them() {
     });
 }
 
-/// Five tasks on three nodes: clients that come together are shared out evenly, wherever they come
-/// in, and one that is alone stays on its node.
+/// With five tasks on three nodes, concurrent clients are balanced evenly from any ingress node,
+/// and a single client is served locally.
 #[test]
-fn a_crowd_is_shared_out_and_a_lone_client_stays() {
+fn concurrent_clients_are_balanced_and_single_client_stays_local() {
     in_namespace(|| {
         const HELD: usize = 300;
         let mut lan = Lan::new(3);

@@ -1,4 +1,5 @@
-//! TCP: what goes in comes out, ends come out as ends, and who does not answer is replaced.
+//! Tests TCP proxying: data integrity, propagation of half-closes and resets, and failover between
+//! backends.
 
 use std::io::ErrorKind;
 use std::net::Shutdown;
@@ -8,7 +9,7 @@ use skep::base::rng::Rng;
 
 use super::*;
 
-/// Bytes whose loss, doubling or swapping shows.
+/// Returns bytes in which loss, duplication or reordering is detectable.
 pub(super) fn pattern(length: usize) -> Vec<u8> {
     let mut state = 1u32;
     let step = |_| {
@@ -18,7 +19,7 @@ pub(super) fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(step).collect()
 }
 
-/// A task that answers all it got once the client has ended.
+/// Starts a mock task that echoes all its input after the client half-closes.
 pub(super) fn after_the_end(at: &str) -> SocketAddr {
     task(at, |mut stream| {
         let mut all = Vec::new();
@@ -71,7 +72,7 @@ fn bodies_pass_unchanged_over_ipv4_and_ipv6_through_a_half_close() {
 }
 
 #[test]
-fn the_task_may_end_first_and_still_hear_the_client() {
+fn task_can_half_close_and_still_receive() {
     in_namespace(|| {
         let mut world = World::new();
         let (heard, hear) = std::sync::mpsc::sync_channel(1);
@@ -95,16 +96,16 @@ fn the_task_may_end_first_and_still_hear_the_client() {
 }
 
 #[test]
-fn one_that_fails_after_it_has_ended_takes_the_other_along() {
+fn reset_after_half_close_closes_both_sides() {
     in_namespace(|| {
         let mut world = World::new();
-        // It ends its side, and is gone for good when the client has heard that.
+        // This task half-closes, then resets once the client has seen the EOF.
         let server = task("127.0.0.1:0", |mut stream| {
             stream.shutdown(Shutdown::Write).unwrap();
             stream.read_exact(&mut [0]).unwrap();
             reset(stream);
         });
-        // It hears the end of the client, and says nothing.
+        // This task reads to EOF and sends nothing.
         let silent = task("127.0.0.1:0", |mut stream| {
             drop(stream.read_to_end(&mut Vec::new()));
             std::thread::sleep(DEADLINE);
@@ -113,7 +114,7 @@ fn one_that_fails_after_it_has_ended_takes_the_other_along() {
         let mut first = connect("127.0.0.1:80");
         assert_eq!(first.read(&mut [0]).unwrap(), 0);
         first.write_all(b"!").unwrap();
-        // Its end and its reset come together, or one by one.
+        // The FIN and the reset arrive together or separately.
         for pause in [Duration::ZERO, Duration::from_millis(50)] {
             let second = connect("127.0.0.1:81");
             second.shutdown(Shutdown::Write).unwrap();
@@ -133,7 +134,7 @@ fn urgent_data_passes_in_its_place_and_holds_nothing_up() {
             drop(std::io::copy(&mut &stream, &mut &stream));
         });
         world.routes(&[(tcp(80), &[server])]);
-        // What comes before is copied, and spliced.
+        // The preceding data is copied in the first case and spliced in the second.
         for length in [3, 4 << 20] {
             let stream = connect("127.0.0.1:80");
             let sent = [pattern(length), b"!".to_vec(), pattern(length)].concat();
@@ -224,9 +225,9 @@ fn a_slow_reader_gets_everything_and_holds_up_nobody() {
 }
 
 #[test]
-fn a_task_that_does_not_answer_is_replaced_and_rests() {
+fn unresponsive_task_is_skipped_with_backoff() {
     in_namespace(|| {
-        // What is sent to this network is lost.
+        // Packets to this subnet are dropped.
         ip(&["link", "add", "lost", "type", "veth", "peer", "name", "found"]);
         ip(&["addr", "add", "10.9.0.1/24", "dev", "lost"]);
         ip(&["link", "set", "lost", "up"]);
@@ -262,7 +263,7 @@ fn the_client_is_reset_when_nobody_answers() {
             stats.routes.iter().map(|r| (r.active, r.unserved)).collect::<Vec<_>>(),
             [(0, 2), (0, 1)]
         );
-        // One that begins to listen is found, although it failed before.
+        // A backend that starts listening is used despite its earlier failures.
         let one = echo_task("127.0.0.1:9", "two");
         world.routes(&[(tcp(80), &[one])]);
         eventually("it is served", || name_at("127.0.0.1:80").is_ok_and(|name| name == "two"));
@@ -288,7 +289,7 @@ fn connections_are_spread_and_a_removed_task_keeps_only_those_it_has() {
             stream.write_all(b"hey").unwrap();
             assert_eq!(read_name(stream, 3).unwrap(), "hey");
         }
-        // Without the listener there are no new ones, and those that are open go on.
+        // Without the listener, new connections are refused and open ones continue.
         world.routes(&[]);
         let refused = TcpStream::connect("127.0.0.1:80").unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
@@ -303,7 +304,7 @@ fn connections_are_spread_and_a_removed_task_keeps_only_those_it_has() {
 }
 
 #[test]
-fn thousands_may_be_idle_and_nothing_is_left_of_them() {
+fn idle_connections_are_cheap_and_leak_nothing() {
     in_namespace(|| {
         const IDLE: usize = 2_000;
         let (_, hard) =
@@ -356,7 +357,7 @@ fn at_its_limit_the_proxy_lets_clients_wait_and_serves_them_later() {
 }
 
 #[test]
-fn a_few_descriptors_are_enough_to_go_on() {
+fn proxy_recovers_from_descriptor_exhaustion() {
     in_namespace(|| {
         let mut world = World::new();
         let server = echo_task("127.0.0.1:0", "one");
@@ -371,7 +372,7 @@ fn a_few_descriptors_are_enough_to_go_on() {
         eventually("it pauses", || world.plane().stats().unwrap().totals.pauses > 0);
         let mut served = 0;
         for mut stream in open {
-            // Some found no descriptor for their task and were reset; none hangs.
+            // Some are reset for lack of a descriptor for the backend, but none hangs.
             served += u32::from(read_name(&mut stream, 3).is_ok());
         }
         assert!(served > 0);
@@ -379,7 +380,7 @@ fn a_few_descriptors_are_enough_to_go_on() {
     });
 }
 
-/// Writes `body` in pieces of all sizes.
+/// Writes `body` in chunks of random size.
 fn write_in_pieces(stream: &mut TcpStream, body: &[u8], rng: &mut Rng) -> std::io::Result<()> {
     let mut rest = body;
     while !rest.is_empty() {
@@ -414,7 +415,7 @@ fn many_clients_that_behave_at_random_get_their_own_bytes_back() {
                 let body = pattern(usize::try_from(rng.below(length)).unwrap());
                 let mut stream = connect("127.0.0.1:80");
                 if rng.one_in(5) {
-                    // Half of it, then gone.
+                    // Send half of the body, then reset.
                     drop(stream.write_all(&body[..body.len() / 2]));
                     reset(stream);
                     return;
@@ -440,7 +441,7 @@ fn many_clients_that_behave_at_random_get_their_own_bytes_back() {
     });
 }
 
-/// A peer that vanished is noticed on both sides: the kernel asks after it.
+/// TCP keepalive detects a vanished peer on either side.
 #[test]
 fn both_legs_of_a_connection_that_lives_on_have_keepalive() {
     in_namespace(|| {

@@ -1,10 +1,11 @@
-//! UDP: a client stays with its task, and answers come from the address it asked.
+//! Tests UDP proxying: clients stick to one task, and responses come from the address that the
+//! client sent to.
 
 use std::net::UdpSocket;
 
 use super::*;
 
-/// A task that answers with its name and what it got.
+/// Starts a mock task that replies with its name and the payload.
 fn udp_task(at: &str, name: &'static str) -> SocketAddr {
     let socket = UdpSocket::bind(at).unwrap();
     let addr = socket.local_addr().unwrap();
@@ -57,9 +58,9 @@ fn answers_come_from_the_address_that_was_asked() {
     });
 }
 
-/// As programs look for each other on a LAN.
+/// Programs use broadcasts for discovery on a LAN.
 #[test]
-fn who_asks_a_whole_network_is_answered() {
+fn broadcasts_are_answered() {
     in_namespace(|| {
         ip(&["link", "add", "lan0", "type", "veth", "peer", "name", "lan1"]);
         ip(&["link", "set", "lan1", "up"]);
@@ -118,7 +119,7 @@ fn at_the_limit_the_least_recently_used_client_is_forgotten() {
         let server = udp_task("127.0.0.1:0", "one");
         world.routes(&[(udp(53), &[server])]);
         let before = descriptors(world.pid());
-        // All at once: the port of one that is gone could be the next one's.
+        // Bind all clients first, because a closed client's port could be reused by the next.
         let clients: Vec<UdpSocket> = (0..20).map(|_| client("127.0.0.1:0")).collect();
         for asker in &clients {
             assert_eq!(ask(asker, "127.0.0.1:53", "").0, "one");
@@ -130,7 +131,7 @@ fn at_the_limit_the_least_recently_used_client_is_forgotten() {
 }
 
 #[test]
-fn a_host_with_many_clients_forgets_its_own() {
+fn host_with_many_clients_evicts_its_own_sessions() {
     in_namespace(|| {
         let mut world = World::with_arguments(&["--max-sessions", "8"]);
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,4 @@
-//! What a container sees and may do.
+//! Tests a container's environment, mounts, limits and privileges.
 
 use skep::host::runtime::volume::Volumes;
 use skep::model::service::{Device, Labels, Mount, MountKind, Propagation, Ulimit};
@@ -82,7 +82,7 @@ fn users_groups_and_working_directory() {
 }
 
 #[test]
-fn a_hostile_image_leads_nowhere() {
+fn hostile_image_cannot_escape_its_root() {
     let world = World::new();
     let passwd = world.image().join("etc/passwd");
     std::fs::remove_file(&passwd).unwrap();
@@ -100,7 +100,7 @@ fn a_hostile_image_leads_nowhere() {
     inputs.image.workdir = "/link/../x".into();
     let err = world.launch(task(3), &inputs).unwrap_err().to_string();
     assert!(err.contains("leads to /proc"), "{err}");
-    // A volume target that is a link out of the image fills from nowhere.
+    // A volume whose target is a symlink out of the image is not populated from the host.
     std::os::unix::fs::symlink("/../../etc", world.image().join("out")).unwrap();
     let mut inputs = world.shell("ls -A /out | wc -l; ls /etc");
     inputs.container.mounts = vec![mount("/out", false, volume("hostile"))];
@@ -265,7 +265,7 @@ fn devices() {
     }];
     let text = world.output(task(1), &inputs);
     assert!(text.contains("1,   5") && text.contains("3\n"), "{text}");
-    // A device that was not given cannot be used even by who can make its node.
+    // A device that was not granted is unusable, even if the container can create its node.
     let mut inputs = world.shell("mknod /x c 10 229; cat /x || echo forbidden");
     assert!(world.output(task(2), &inputs).contains("forbidden"));
     inputs.container.devices = vec![Device {
@@ -278,7 +278,7 @@ fn devices() {
 }
 
 #[test]
-fn init_reaps_and_hands_signals_on() {
+fn init_reaps_zombies_and_forwards_signals() {
     let world = World::new();
     let script = "trap 'echo term; exit 4' TERM; (sh -c 'sleep 0.1 & exit' &); sleep 0.5; \
         ps -o pid,stat,args; echo ready; while :; do sleep 0.05; done";
@@ -298,7 +298,7 @@ fn init_reaps_and_hands_signals_on() {
 }
 
 #[test]
-fn init_hands_real_time_signals_on_and_tells_of_an_end_by_one() {
+fn init_forwards_and_reports_real_time_signals() {
     let world = World::new();
     let script = "trap 'echo got; exit 5' 34; echo ready; while :; do sleep 0.05; done";
     let mut inputs = world.shell(script);

@@ -1,4 +1,4 @@
-//! The daemon is killed between any two steps; what comes after it clears up or goes on.
+//! Kills the daemon between any two steps and checks that the next daemon can clean up or resume.
 //!
 //! The daemon is this test program itself, started again with [`helper_process`] as its only
 //! test.
@@ -11,13 +11,13 @@ use skep::host::runtime::{Found, FoundState, Runtime, RuntimeConfig};
 
 use super::{World, task, until};
 
-/// Where the helper finds what it is to do.
+/// The environment variable that holds the helper's job.
 const JOB: &str = "SKEP_IT_HELPER";
 
 /// Times a daemon is killed at a random moment.
 const RANDOM_KILLS: u32 = 12;
 
-/// A helper that can be put behind another program.
+/// A helper process, optionally run under a wrapper program.
 pub(super) struct Helper {
     job: String,
     wrapper: Vec<String>,
@@ -57,7 +57,7 @@ impl Helper {
         command
     }
 
-    /// Runs it with another search path.
+    /// Runs the helper with this `PATH`.
     pub(super) fn run_with_path(&self, path: &str) -> ExitStatus {
         self.command().env("PATH", path).status().unwrap()
     }
@@ -93,7 +93,7 @@ fn helper_process() {
             break;
         }
     }
-    // The roots are the caller's.
+    // The roots belong to the parent process, so skip cleanup.
     world.runtime = None;
 }
 
@@ -118,7 +118,7 @@ fn container_points() -> impl Iterator<Item = Point> {
     Point::ALL.iter().copied().filter(|point| point.name().starts_with("container."))
 }
 
-/// Kills a daemon at `point`; what the next one finds.
+/// Kills a daemon at `point` and returns what the next daemon finds.
 fn killed_at(point: Point) -> (World, Vec<Found>) {
     let mut world = World::new();
     world.runtime = None;
@@ -134,14 +134,14 @@ fn killed_at(point: Point) -> (World, Vec<Found>) {
 }
 
 #[test]
-fn killed_at_every_step_it_is_cleared_up() {
+fn cleanup_works_after_a_kill_at_every_step() {
     for point in container_points() {
         let (world, found) = killed_at(point);
         assert!(found.len() <= 1, "{} {found:?}", point.name());
         world.runtime().remove(task(1)).unwrap();
         assert_eq!(world.runtime().found().unwrap(), []);
         assert_eq!(world.runtime().volumes().list().unwrap(), [], "{}", point.name());
-        // What was left of a volume goes in the background.
+        // Volume leftovers are removed in the background.
         until("nothing of its volume", || {
             std::fs::read_dir(world.config.data_root.join("volumes")).unwrap().count() == 0
         });
@@ -149,7 +149,7 @@ fn killed_at_every_step_it_is_cleared_up() {
 }
 
 #[test]
-fn killed_at_every_step_it_goes_on() {
+fn start_resumes_after_a_kill_at_every_step() {
     for point in container_points() {
         let (world, found) = killed_at(point);
         let runtime = world.runtime();
@@ -167,7 +167,7 @@ fn killed_at_every_step_it_goes_on() {
         until("the exit record", || runtime.exit_record(task(1)).unwrap().is_some());
         let exit = runtime.exit_record(task(1)).unwrap().unwrap();
         assert_eq!((exit.code, exit.shim_lost), (3, false), "{}", point.name());
-        // The output came once, or twice where everything had been taken away before.
+        // The output appears once, or twice if the container had already been cleaned up.
         assert!(world.log(task(1)).starts_with("from the image\n"), "{}", point.name());
     }
 }

@@ -5,7 +5,7 @@ use skep::model::peer::AskedExec;
 use super::{LIMIT, World, strings, task};
 
 #[test]
-fn the_end_of_a_process_is_told_whatever_has_ended_it() {
+fn exec_reports_exit_codes_and_signals() {
     let world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     let reopens_stdout = "su web -c 'echo hi >/dev/stdout && exit 5'";

@@ -1,4 +1,4 @@
-//! Containers that must not run on when the lease is over, whoever is there to end them.
+//! Checks that containers stop when the lease expires, with or without a daemon.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use skep::host::runtime::{ContainerInputs, FoundState};
 
 use super::{World, task, until};
 
-/// A lease that nobody renews: much shorter than a real one.
+/// The length of a lease that is not renewed. It is much shorter than a real one.
 const SHORT: Duration = Duration::from_millis(400);
 
-/// One that is renewed in time: a busy machine stands still for less.
+/// The length of a lease that is renewed in time. It is longer than any stall of a busy host.
 const RENEWED: Duration = Duration::from_secs(4);
 
 /// Between the stop signal and SIGKILL: enough for every shell that stops by itself.
@@ -26,7 +26,8 @@ fn leased(world: &World, grace: Span, script: &str) -> ContainerInputs {
     ContainerInputs { lease: Some(grace), ..world.shell(script) }
 }
 
-/// Starts a container under a lease without an end; its first process, once its script runs.
+/// Starts a container under an unlimited lease. Returns the `/proc` path of its first process once
+/// the script runs.
 fn begin(world: &World, grace: Span, script: &str) -> std::path::PathBuf {
     world.runtime().renew_lease(None).unwrap();
     let pid = world.launch(task(1), &leased(world, grace, script)).unwrap();
@@ -35,7 +36,7 @@ fn begin(world: &World, grace: Span, script: &str) -> std::path::PathBuf {
 }
 
 #[test]
-fn its_shim_stops_it_where_there_is_no_daemon() {
+fn shim_stops_container_on_lease_expiry_without_a_daemon() {
     let mut world = World::new();
     let script = "trap 'exit 7' TERM; echo begun; while :; do sleep 0.02; done";
     let process = begin(&world, GRACE, script);
@@ -51,7 +52,7 @@ fn its_shim_stops_it_where_there_is_no_daemon() {
 }
 
 #[test]
-fn it_runs_on_while_one_daemon_after_the_other_renews_it_and_is_killed_when_it_does_not_stop() {
+fn renewals_span_daemon_restarts_and_expiry_kills_the_container() {
     let mut world = World::new();
     let script = "trap '' TERM; echo begun; while :; do sleep 0.02; done";
     let process = begin(&world, Span::from_millis(200), script);
@@ -70,7 +71,7 @@ fn it_runs_on_while_one_daemon_after_the_other_renews_it_and_is_killed_when_it_d
 }
 
 #[test]
-fn what_was_made_is_not_started_when_it_is_over() {
+fn container_does_not_start_with_an_expired_lease() {
     let world = World::new();
     world.runtime().renew_lease(Some(since_boot())).unwrap();
     let err = world.launch(task(1), &leased(&world, GRACE, "true")).unwrap_err();

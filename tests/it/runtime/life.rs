@@ -1,4 +1,4 @@
-//! From the first step of a container to its last.
+//! Tests the container lifecycle.
 
 use std::collections::BTreeSet;
 
@@ -52,8 +52,8 @@ fn pause(world: &World, n: u128) {
     let id = format!("{}/{}", world.config.cgroup_parent.trim_start_matches('/'), task(n));
     let (one, two) = (format!("/sys/fs/cgroup/freezer/{id}"), format!("/sys/fs/cgroup/{id}"));
     if std::path::Path::new(&one).exists() {
-        // What forks meanwhile may get away, or wait for a child that is frozen already: it is told
-        // again, and let go now and then, as by runc.
+        // A process that forks meanwhile can escape the freezer or wait on a frozen child. Like
+        // runc, repeat the freeze and thaw occasionally.
         let mut tries = 0;
         until("it is frozen", || {
             let state = format!("{one}/freezer.state");
@@ -88,7 +88,7 @@ fn a_paused_container_acts_on_its_signals() {
     assert!(world.runtime().kill(task(2)).unwrap());
     assert_eq!(world.wait(task(2)).code, 137);
 
-    // Also where nobody is there that could send one.
+    // Removal also works on a paused container.
     world.launch(task(3), &world.shell("sleep 1000")).unwrap();
     pause(&world, 3);
     world.runtime().remove(task(3)).unwrap();
@@ -118,7 +118,7 @@ fn errors_are_runcs_and_dockers() {
 }
 
 #[test]
-fn memory_limit_is_told() {
+fn oom_kill_is_reported() {
     let world = World::new();
     let mut inputs = world.shell("x=a; while :; do x=$x$x; done");
     inputs.resources.limit_memory_bytes = 16 << 20;
@@ -152,7 +152,7 @@ fn adoption_after_a_restart() {
     assert_eq!(found[2].state, FoundState::Parts);
     let FoundState::Exited(exit) = found[3].state else { panic!("{found:?}") };
     assert_eq!((exit.code, exit.shim_lost), (3, false));
-    // They go on where they were.
+    // Each container resumes from its state.
     world.runtime().start(task(2)).unwrap();
     assert_eq!(world.wait(task(2)).code, 3);
     world.runtime().kill(task(1)).unwrap();
@@ -163,7 +163,7 @@ fn adoption_after_a_restart() {
 }
 
 #[test]
-fn an_end_while_nobody_watches_is_found() {
+fn exit_while_the_daemon_is_down_is_found() {
     let mut world = World::new();
     let script = "while [ ! -e /go ]; do sleep 0.05; done; exit 5";
     world.launch(task(1), &world.shell(script)).unwrap();
@@ -178,7 +178,7 @@ fn an_end_while_nobody_watches_is_found() {
 }
 
 #[test]
-fn every_call_may_come_twice() {
+fn every_call_is_idempotent() {
     let world = World::new();
     let inputs = world.shell("sleep 1000");
     for _ in 0..2 {
@@ -221,14 +221,14 @@ fn many_at_once() {
     }
 }
 
-/// Every process gone, every mount gone, another boot id; the disk as it was.
+/// Simulates a reboot: no processes, no mounts and a new boot ID, with the disk unchanged.
 fn reboot(world: &mut World, task: TaskId) {
     let id = task.to_string();
     let of_task = format!("dir {}/tasks/{id} ", world.config.exec_root.display());
     for (shim, _) in super::processes().iter().filter(|(_, args)| args.contains(&of_task)) {
         let shim = nix::unistd::Pid::from_raw(*shim);
         let killed = nix::sys::signal::kill(shim, nix::sys::signal::Signal::SIGKILL);
-        // That of a container that has ended leaves by itself.
+        // The shim of an exited container exits by itself.
         assert!(matches!(killed, Ok(()) | Err(nix::errno::Errno::ESRCH)), "{killed:?}");
     }
     let runc = world.config.exec_root.join("runc");
@@ -245,7 +245,7 @@ fn reboot(world: &mut World, task: TaskId) {
 }
 
 #[test]
-fn after_a_reboot_everything_is_parts() {
+fn container_must_be_recreated_after_a_reboot() {
     let mut world = World::new();
     let inputs = world.shell("echo $((1+1)) >> /kept; cat /kept; sleep 1000");
     world.launch(task(1), &inputs).unwrap();
@@ -258,7 +258,7 @@ fn after_a_reboot_everything_is_parts() {
 }
 
 #[test]
-fn what_went_down_with_its_machine_has_not_ended() {
+fn container_stopped_by_host_shutdown_is_not_recorded_as_exited() {
     let mut world = World::new();
     let inputs = world.shell("trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done");
     for (round, down, after) in [(1, true, false), (2, false, true)] {

@@ -1,4 +1,4 @@
-//! What is kept of what a container prints.
+//! Tests how container output is stored.
 
 use std::time::Duration;
 
@@ -121,7 +121,7 @@ fn a_full_disk_never_holds_up_the_container() {
     world.runtime().create(task(1)).unwrap();
     world.runtime().start(task(1)).unwrap();
     super::until("the container prints on", || go.join("printed").exists());
-    // Neither waits for a shim that does not say at once what it has dropped.
+    // Poll, because neither call waits for a shim that is slow to report dropped lines.
     let mut lost = 0;
     super::until("the drops are counted", || {
         let Some((written, dropped)) = world.runtime().log_counts(task(1)) else { return false };

@@ -1,4 +1,4 @@
-//! Containers with real runc, on a root file system made on the spot from busybox.
+//! Tests containers with real runc, on a root file system built from busybox.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,12 +23,12 @@ mod shim;
 mod stuck;
 mod volumes;
 
-/// Nothing here takes longer unless it hangs.
+/// A timeout that only a hang reaches.
 const LIMIT: Duration = Duration::from_secs(60);
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// A daemon's roots, an image, and the runtime on them. Leaves nothing behind, and checks that.
+/// A daemon's roots, an image and a runtime. Dropping it cleans up and checks for leaks.
 struct World {
     base: PathBuf,
     config: RuntimeConfig,
@@ -53,7 +53,7 @@ impl World {
         Self { base, config, runtime }
     }
 
-    /// From now on, or no more, runc stands still where `word` is among its arguments.
+    /// Sets whether runc hangs when `word` is among its arguments.
     fn hang_runc(&self, word: &str, hang: bool) {
         let path = self.base.join(format!("hang-{word}"));
         if hang {
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// The processes of runc that stand still.
+    /// Returns the hung runc processes.
     fn hanging(&self) -> Vec<(i32, String)> {
         let base = format!("hangs for {}", self.base.display());
         processes().into_iter().filter(|(_, args)| args.contains(&base)).collect()
@@ -80,8 +80,8 @@ impl World {
         self.runtime()
     }
 
-    /// What a restarted daemon finds. It gives all shims one second to say how their containers are; one
-    /// that waits for a slow disk or processor needs more, so the next daemon asks again.
+    /// Returns what a restarted daemon finds. The daemon gives all shims one second to report their
+    /// state. A slow disk or CPU can exceed that, so this restarts until every shim has responded.
     fn found_again(&mut self) -> Vec<Found> {
         let mut all = Vec::new();
         until("an answer of every shim", || {
@@ -119,7 +119,7 @@ impl World {
         self.runtime().start(task)
     }
 
-    /// Runs a container to its end.
+    /// Runs a container until it exits.
     fn run(&self, task: TaskId, inputs: &ContainerInputs) -> ExitRecord {
         self.launch(task, inputs).unwrap_or_else(|err| panic!("{}", err.full_text()));
         self.wait(task)
@@ -214,8 +214,8 @@ impl Drop for World {
     }
 }
 
-/// runc, behind a script that writes down how it is called and, when it is told to, takes two seconds
-/// more or stands still, with a process of its own below it.
+/// Writes a runc wrapper that logs its arguments and, on request, delays for two seconds or hangs
+/// in a child process.
 fn make_runc(base: &Path) -> PathBuf {
     let path = base.join("bin/runc");
     let base = base.display();
@@ -228,7 +228,8 @@ fn make_runc(base: &Path) -> PathBuf {
          done\n\
          exec /usr/sbin/runc \"$@\"\n"
     );
-    // By a process of its own: no other thread can then hold it open for writing (ETXTBSY).
+    // Write it from a separate process, so that no other thread can hold it open for writing
+    // (ETXTBSY).
     let made = std::process::Command::new("sh")
         .args(["-c", "mkdir -p ${0%/*} && printf %s \"$1\" > $0 && chmod +x $0"])
         .arg(&path)
@@ -238,7 +239,7 @@ fn make_runc(base: &Path) -> PathBuf {
     path
 }
 
-/// A second panic would end the process without a word about the first.
+/// A second panic would abort the process without reporting the first.
 fn panic_unless_panicking(text: &str) {
     assert!(std::thread::panicking(), "{text}");
 }
@@ -247,7 +248,6 @@ fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// The task with this number.
 const fn task(n: u128) -> TaskId {
     TaskId::new(n)
 }
@@ -289,14 +289,14 @@ fn processes() -> Vec<(i32, String)> {
     all
 }
 
-/// The process of the shim of `task` in `world`.
+/// Returns the PID of the task's shim.
 fn shim_pid(world: &World, task: TaskId) -> i32 {
     let dir = format!("dir {}/tasks/{task} ", world.config.exec_root.display());
     let found = processes().into_iter().find(|(_, args)| args.contains(&dir));
     found.expect("there is a shim").0
 }
 
-/// Waits until `done`, a condition of the machine and not of this process.
+/// Polls until `done`, a condition outside this process, returns true.
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let end = std::time::Instant::now() + LIMIT;
     while !done() {

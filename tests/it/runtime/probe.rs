@@ -1,4 +1,4 @@
-//! Looks at whether a container is well, in real ones.
+//! Tests health probes (`look`) in real containers.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use skep::host::runtime::Look;
 
 use super::{LIMIT, World, processes, strings, task, until};
 
-/// Folders of the cgroup of looks of a task.
+/// Returns the directories of a task's probe cgroup.
 fn cgroups(world: &World, n: u128) -> Vec<String> {
     let below = format!("{}/{}/probe", world.config.cgroup_parent.trim_start_matches('/'), task(n));
     let all = std::fs::read_dir("/sys/fs/cgroup").unwrap().flatten();
@@ -20,7 +20,7 @@ fn running(words: &str) -> bool {
 }
 
 #[test]
-fn a_look_has_the_containers_user_environment_and_folder() {
+fn probe_uses_the_containers_user_env_and_workdir() {
     let world = World::new();
     let mut inputs = world.shell("sleep 1000");
     inputs.container.env = vec!["COLOUR=green".into()];
@@ -40,14 +40,14 @@ fn a_look_has_the_containers_user_environment_and_folder() {
 }
 
 #[test]
-fn what_takes_too_long_is_killed_with_all_that_it_has_started() {
+fn timed_out_probe_is_killed_with_its_children() {
     let world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     let script = "(sleep 4241 &) ; sleep 4242 & sleep 4243";
     let short = Duration::from_secs(2);
     let look = world.runtime().look(task(1), &strings(&["sh", "-c", script]), short).unwrap();
     assert_eq!(look, Look::Late);
-    // Also what one has left behind that ended in time.
+    // Leftover children of a probe that exited in time are killed too.
     let script = "(sleep 4244 >/dev/null 2>&1 &) ; exit 0";
     let look = world.runtime().look(task(1), &strings(&["sh", "-c", script]), LIMIT).unwrap();
     assert_eq!(look, Look::Exited { code: 0, output: String::new() });
@@ -59,7 +59,7 @@ fn what_takes_too_long_is_killed_with_all_that_it_has_started() {
 }
 
 #[test]
-fn the_time_that_runc_takes_to_start_it_does_not_count() {
+fn runc_startup_does_not_count_toward_the_timeout() {
     let world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     std::fs::write(world.base.join("slow-exec"), "").unwrap();
@@ -69,7 +69,7 @@ fn the_time_that_runc_takes_to_start_it_does_not_count() {
 }
 
 #[test]
-fn what_is_printed_is_cut() {
+fn probe_output_is_truncated() {
     let world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     let script = "yes | head -c 20000; yes | head -c 20000 >&2";
@@ -79,7 +79,7 @@ fn what_is_printed_is_cut() {
 }
 
 #[test]
-fn a_container_that_ended_is_not_looked_at() {
+fn exited_container_is_not_probed() {
     let world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     std::thread::scope(|scope| {

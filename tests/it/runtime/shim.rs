@@ -1,4 +1,4 @@
-//! The shim itself: its size, its loss, its protocol.
+//! Tests the shim's footprint, its protocol and recovery from its death.
 
 use std::os::fd::AsRawFd;
 
@@ -14,7 +14,7 @@ use super::stuck::has_ended;
 use super::{World, shim_pid, task, until};
 use crate::effort::time_budget;
 
-/// What one line of `/proc/PID/FILE` says.
+/// Returns the value of `key` in `/proc/PID/FILE`.
 fn proc_value(pid: i32, file: &str, key: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(key)).unwrap();
@@ -41,13 +41,13 @@ fn one_thread_and_the_same_memory_whatever_is_logged() {
     let root = world.config.exec_root.join(format!("tasks/{}/rootfs", task(1)));
     std::fs::write(root.join("go"), "").unwrap();
     until("the output", || root.join("done").exists());
-    // A shim that is slow to say so has said nothing.
+    // `log_counts` returns `None` if the shim is slow to respond.
     until("the log", || {
         world.runtime().log_counts(task(1)).is_some_and(|(written, _)| written > 1_700_000)
     });
     let after = own_kib(shim);
     assert!(after <= before + 64, "{before} KiB before and {after} KiB after 100 MB");
-    // A machine may refuse even root a lower score; then the shim goes on without it.
+    // Some hosts refuse a lower OOM score even to root. The shim then runs without it.
     let allowed = std::process::Command::new("sh")
         .args(["-c", "echo -999 2>/dev/null >/proc/self/oom_score_adj"])
         .stderr(std::process::Stdio::null())
@@ -167,7 +167,7 @@ fn a_container_whose_record_cannot_be_written_is_removed_at_once() {
     std::fs::create_dir(world.runtime().task_folder(task(1)).join("exit.new")).unwrap();
     let begun = std::time::Instant::now();
     world.runtime().remove(task(1)).unwrap();
-    // A shim that does not go is waited for for ten seconds.
+    // The timeout for a shim that does not exit is ten seconds.
     time_budget(begun.elapsed(), std::time::Duration::from_secs(8));
 }
 
@@ -202,7 +202,7 @@ fn nonsense_on_the_socket_ends_only_that_connection() {
         let mut buf = [0; 16];
         assert!(matches!(recv(fd.as_raw_fd(), &mut buf, MsgFlags::empty()), Ok(0) | Err(_)));
     }
-    // Silent clients take up places until there are none; the daemon's own connection stays.
+    // Idle clients use up all connection slots, but the daemon's connection stays open.
     let silent: Vec<_> = (0..20).map(|_| open()).collect();
     drop(silent);
     assert!(world.runtime().kill(task(1)).unwrap());
@@ -224,6 +224,6 @@ fn a_start_costs_no_sync() {
     let text = std::fs::read_to_string(&trace).unwrap();
     let syncs: Vec<&str> =
         text.lines().filter(|line| line.contains("sync") && line.contains('(')).collect();
-    // The file and the folder of the exit record.
+    // One sync for the exit record and one for its directory.
     assert_eq!(syncs.len(), 2, "{syncs:?}");
 }

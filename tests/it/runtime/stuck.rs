@@ -1,4 +1,4 @@
-//! Shims and runc that stand still: what hangs is settled, and nobody else has to wait for it.
+//! Checks that hung shims and runc processes are dealt with and do not block other containers.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use skep::host::runtime::FoundState;
 use super::{World, shim_pid, task, until};
 use crate::effort::time_budget;
 
-/// Stops the shim of a task where it is.
+/// Suspends a task's shim with SIGSTOP.
 fn freeze(world: &World, n: u128) -> Pid {
     let shim = Pid::from_raw(shim_pid(world, task(n)));
     kill(shim, Signal::SIGSTOP).unwrap();
@@ -26,7 +26,7 @@ fn shims_that_do_not_answer_keep_nobody_waiting() {
     world.runtime().prepare(task(3), &inputs).unwrap();
     world.runtime().create(task(3)).unwrap();
     let frozen = [freeze(&world, 1), freeze(&world, 3)];
-    // A daemon that died while runc made a container.
+    // Simulate a daemon that died while runc was creating a container.
     world.runtime().prepare(task(4), &inputs).unwrap();
     world.hang_runc("create", true);
     std::thread::scope(|scope| {
@@ -34,7 +34,8 @@ fn shims_that_do_not_answer_keep_nobody_waiting() {
         until("runc hangs", || !world.hanging().is_empty());
         let begun = Instant::now();
         let found = world.runtime().found().unwrap();
-        // One second for all; each of them alone would be waited for for ten.
+        // All shims share a one-second timeout. Waiting for them individually would take ten
+        // seconds each.
         time_budget(begun.elapsed(), Duration::from_secs(8));
         assert_eq!(found.len(), 4);
         assert_eq!(found[0].state, FoundState::Silent);
@@ -51,7 +52,7 @@ fn shims_that_do_not_answer_keep_nobody_waiting() {
     for shim in frozen {
         kill(shim, Signal::SIGCONT).unwrap();
     }
-    // Its end is told although it was silent when it was found.
+    // The exit is reported even though the shim was unresponsive when it was found.
     world.runtime().kill(task(1)).unwrap();
     assert_eq!(world.wait(task(1)).code, 137);
     world.runtime().start(task(3)).unwrap();
@@ -63,7 +64,7 @@ fn a_shim_whose_socket_is_full_is_watched_all_the_same() {
     let mut world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     let shim = freeze(&world, 1);
-    // Connections that it never takes are all that can wait.
+    // Connections that the shim never accepts fill its backlog.
     for _ in 0..6 {
         assert_eq!(world.reopen().found().unwrap()[0].state, FoundState::Silent);
     }
@@ -77,7 +78,7 @@ fn a_shim_whose_socket_is_full_is_watched_all_the_same() {
 }
 
 #[test]
-fn a_shim_that_takes_no_connection_is_tried_again_while_others_speak() {
+fn shim_with_full_backlog_is_retried_while_others_are_active() {
     let mut world = World::new();
     world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     let shim = freeze(&world, 1);
@@ -95,7 +96,7 @@ fn a_shim_that_takes_no_connection_is_tried_again_while_others_speak() {
         });
         until("another one speaks", || spoken.load(Ordering::SeqCst) > 1);
         kill(shim, Signal::SIGKILL).unwrap();
-        // Whatever happens, the other thread ends.
+        // Stop the other thread even on a panic.
         let exit = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.wait(task(1))));
         told.store(true, Ordering::SeqCst);
         let exit = exit.unwrap();
@@ -104,7 +105,7 @@ fn a_shim_that_takes_no_connection_is_tried_again_while_others_speak() {
     drop(waiting);
 }
 
-/// Connections until no more are taken.
+/// Connects until the backlog is full.
 fn fill_up(path: &std::path::Path) -> Vec<std::os::fd::OwnedFd> {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
@@ -122,7 +123,7 @@ fn fill_up(path: &std::path::Path) -> Vec<std::os::fd::OwnedFd> {
     }
 }
 
-/// The shim of a prepared task gives `runc WORD` this long.
+/// Sets the timeout that a prepared task's shim applies to `runc WORD`.
 fn limit_runc(world: &World, n: u128, word: &str, seconds: u32) {
     let path = world.config.exec_root.join(format!("tasks/{}/shim.args", task(n)));
     let text = std::fs::read_to_string(&path).unwrap();
@@ -136,7 +137,7 @@ fn limit_runc(world: &World, n: u128, word: &str, seconds: u32) {
 fn a_runc_that_takes_too_long_is_killed() {
     let world = World::new();
     let inputs = world.shell("sleep 1000");
-    // The second start is a real one, and has the same limit.
+    // The retried start really runs, under the same timeout.
     for (word, seconds) in [("create", 1), ("start", 5)] {
         world.hang_runc(word, true);
         world.runtime().prepare(task(1), &inputs).unwrap();
@@ -156,14 +157,14 @@ fn a_runc_that_takes_too_long_is_killed() {
 }
 
 #[test]
-fn removal_does_not_wait_for_a_runc_that_stands_still() {
+fn removal_does_not_wait_for_a_hung_runc() {
     let world = World::new();
     let inputs = world.shell("sleep 1000");
     for word in ["create", "start"] {
         world.runtime().prepare(task(1), &inputs).unwrap();
         world.hang_runc(word, true);
         std::thread::scope(|scope| {
-            // As an earlier daemon began it.
+            // Simulate a call started by an earlier daemon.
             let made = scope.spawn(|| {
                 world.runtime().create(task(1)).and_then(|()| world.runtime().start(task(1)))
             });
@@ -183,14 +184,14 @@ fn removal_does_not_wait_for_a_runc_that_stands_still() {
     }
 }
 
-/// A process that has ended, and may have yet to be reaped.
+/// Whether the process has exited. It may still be a zombie.
 pub(super) fn has_ended(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.is_empty() || stat.contains(") Z ")
 }
 
 #[test]
-fn a_container_whose_shim_stands_still_can_be_stopped_and_killed() {
+fn container_with_hung_shim_can_be_stopped_and_killed() {
     let world = World::new();
     let pid = world.launch(task(1), &world.shell("sleep 1000 & sleep 1000")).unwrap();
     world
@@ -214,7 +215,7 @@ fn a_container_whose_shim_stands_still_can_be_stopped_and_killed() {
 }
 
 #[test]
-fn a_container_whose_shim_stands_still_can_be_removed() {
+fn container_with_hung_shim_can_be_removed() {
     let world = World::new();
     let pid = world.launch(task(1), &world.shell("sleep 1000")).unwrap();
     let path = world.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
@@ -224,7 +225,7 @@ fn a_container_whose_shim_stands_still_can_be_removed() {
     assert!(has_ended(pid));
     drop(waiting);
 
-    // So can one that is just made: no runc goes on with it.
+    // A container that is still being created can be removed too, and no runc keeps running.
     world.runtime().prepare(task(2), &world.shell("sleep 1000")).unwrap();
     world.hang_runc("create", true);
     std::thread::scope(|scope| {
@@ -239,7 +240,7 @@ fn a_container_whose_shim_stands_still_can_be_removed() {
 }
 
 #[test]
-fn a_container_whose_shim_stands_still_is_not_started_and_ends() {
+fn container_with_hung_shim_fails_to_start_and_exits() {
     let world = World::new();
     world.runtime().prepare(task(1), &world.shell("sleep 1000")).unwrap();
     world.runtime().create(task(1)).unwrap();

@@ -1,4 +1,4 @@
-//! Nodes and tasks that move or leave while there are links to them.
+//! Tests nodes and tasks that move or leave while tunnels to them are open.
 
 use super::*;
 
@@ -12,7 +12,8 @@ fn two_nodes() -> (Lan, SocketAddr) {
     (lan, server)
 }
 
-/// Gives a node another address while the first one has a stream, which is given back, and a free link.
+/// Changes a node's address while the first node has one open stream, which is returned, and one
+/// idle tunnel connection.
 fn moved(node: usize) -> (Lan, TcpStream) {
     let (mut lan, server) = two_nodes();
     let mut client = connect("127.0.0.1:80");

@@ -58,7 +58,7 @@ fn datagrams_reach_a_task_on_another_node_and_stay_whole() {
 }
 
 #[test]
-fn a_task_that_answers_with_nothing_is_heard_further() {
+fn empty_datagram_does_not_end_the_session() {
     in_namespace(|| {
         let mut lan = Lan::new(2);
         lan.enter(1);

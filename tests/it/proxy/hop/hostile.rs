@@ -1,5 +1,5 @@
-//! Who gets no stream: strangers, removed nodes, nodes without a task on a network, and whoever does
-//! not speak the protocol. The proxy goes on for all others.
+//! Checks that tunnel streams are refused to non-members, removed nodes, nodes without a task on
+//! the network and peers that violate the protocol, while the proxy keeps serving others.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use skep::model::hop::{Decoder, Open, Reason, Signal, Through};
 
 use super::*;
 
-/// Somebody who speaks for himself.
+/// A hand-driven tunnel client.
 struct Caller {
     stream: StreamOwned<ClientConnection, TcpStream>,
     decoder: Decoder,
 }
 
-/// Has nothing to show.
+/// A certificate resolver without a client certificate.
 #[derive(Debug)]
 struct Nobody;
 
@@ -37,12 +37,12 @@ impl ResolvesClientCert for Nobody {
 }
 
 impl Caller {
-    /// Calls node 1 (whose number is 2) as whoever `identity` says.
+    /// Connects to the node at index 1 (node ID 2) with `identity`.
     fn new(identity: &Identity) -> Self {
         Self::with(&config(identity))
     }
 
-    /// The same without a certificate, which TLS alone would let in: a machine that joins has none.
+    /// Connects without a certificate. TLS alone allows this, because a joining node has none.
     fn nobody(identity: &Identity) -> Self {
         let mut config = (*config(identity)).clone();
         config.client_auth_cert_resolver = Arc::new(Nobody);
@@ -83,7 +83,7 @@ impl Caller {
     }
 }
 
-/// How a node calls another one.
+/// Returns the TLS client configuration that nodes use for each other.
 fn config(identity: &Identity) -> Arc<ClientConfig> {
     let key = NodeKey::from_pkcs8(identity.key.clone()).unwrap();
     let roots: Vec<Root> =
@@ -105,7 +105,7 @@ fn routes(server: SocketAddr) -> RouteTable {
     let backends = vec![Backend { task, addr: server, node: None }];
     let (mode, source) = (PublishMode::Ingress, Source::Gateway);
     table.insert(Listener { key, mode, source, backends: backends.clone() }).unwrap();
-    // Its own node's port, which nobody reaches through another node.
+    // A host-mode port, which is not reachable through another node.
     let (key, mode) = (tcp(82), PublishMode::Host);
     table.insert(Listener { key, mode, source, backends }).unwrap();
     let peer = SocketAddr::from((ip_of(0), hop::PORT));
@@ -134,7 +134,7 @@ fn routes(server: SocketAddr) -> RouteTable {
 }
 
 #[test]
-fn only_members_with_business_there_get_a_stream() {
+fn only_authorized_members_can_open_streams() {
     in_namespace(|| {
         let mut lan = Lan::new(2);
         lan.enter(1);
@@ -175,23 +175,24 @@ fn only_members_with_business_there_get_a_stream() {
         assert_eq!(caller.ask(by([127, 0, 5, 1])).unwrap(), Signal::OpenOk);
         let open = Open { task, to: through(80), client: None, asked: None };
         assert_eq!(Caller::new(&member).ask(open).unwrap(), Signal::OpenOk);
-        // A node without any task: ports that are published, and nothing else.
+        // A node without tasks can reach only published ports.
         let mut idle = Caller::new(&identity(&lan.authority, NodeId::new(7)));
         let inside = Open { task, to: on(COMMON, [127, 0, 5, 1]), client: None, asked: None };
         assert_eq!(idle.ask(inside).unwrap(), Signal::Refused(Reason::NotOnNetwork));
         assert_eq!(idle.ask(open).unwrap(), Signal::OpenOk);
 
-        // One that the routes do not name: it was removed, and this node was not told more.
+        // A node that is missing from the routes: it was removed, and this node has no other notice
+        // of that.
         let mut gone = Caller::new(&identity(&lan.authority, NodeId::new(8)));
         assert_eq!(gone.ask(open).unwrap(), Signal::Refused(Reason::NotOnNetwork));
 
-        // The root of another cluster: its certificate says the same, and is worth nothing.
+        // A certificate with the same contents from another cluster's root is rejected.
         let stranger = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
         let mut forged = identity(&stranger, NodeId::new(1));
         forged.roots.push(lan.authority.root().der().to_vec());
         Caller::new(&forged).ask(open).unwrap_err();
 
-        // A node that was removed, from the moment on that the proxy is told.
+        // A removed node is rejected as soon as the proxy is notified.
         let mut removed = Caller::new(&member);
         assert_eq!(removed.ask(open).unwrap(), Signal::OpenOk);
         let mut own = identity(&lan.authority, NodeId::new(2));
@@ -209,7 +210,7 @@ fn only_members_with_business_there_get_a_stream() {
 }
 
 #[test]
-fn nonsense_ends_its_connection_and_nothing_else() {
+fn protocol_violation_closes_only_its_connection() {
     in_namespace(|| {
         let mut lan = Lan::new(2);
         lan.enter(1);
@@ -241,13 +242,13 @@ fn nonsense_ends_its_connection_and_nothing_else() {
             let kind = ended.unwrap_err().kind();
             assert_ne!(kind, ErrorKind::WouldBlock, "{bytes:?} is listened to");
         }
-        // One of another version is told, and may try again.
+        // A peer with another protocol version gets a refusal and can retry.
         let mut newer = Caller::new(&member);
         newer.say(&[1, 3, 0, 9, 9, 9]).unwrap();
         assert_eq!(newer.hear().unwrap(), Signal::Refused(Reason::Version));
         newer.say(&open).unwrap();
         assert_eq!(newer.hear().unwrap(), Signal::OpenOk);
-        // Bytes that are not even TLS, and silence.
+        // Non-TLS bytes, and an idle connection.
         let at = format!("{}:{}", ip_of(1), hop::PORT);
         let silent = connect(&at);
         let mut noise = connect(&at);
@@ -261,7 +262,7 @@ fn nonsense_ends_its_connection_and_nothing_else() {
 }
 
 #[test]
-fn nobody_can_read_on_the_wire_what_passes_between_nodes() {
+fn traffic_between_nodes_is_encrypted() {
     const SECRET: &[u8] = b"what nobody else may read";
     in_namespace(|| {
         let mut lan = Lan::new(2);
