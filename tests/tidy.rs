@@ -1,8 +1,8 @@
-//! The habits of this project that a machine can check, on every file of the tree.
+//! Checks the project's conventions on every file in the repository.
 //!
-//! Each rule is a function from a tree to the places that break it, run on the real tree and, in
-//! `mod rules`, on made-up ones that break it. A rule has no silent exceptions: they are in the
-//! constants below, each with its reason. What clippy checks is not repeated here.
+//! Each rule maps a file tree to a list of violations. Rules run on the real tree and, in `mod
+//! rules`, on synthetic trees that violate them. All exceptions are in the constants below, each
+//! with its reason. Checks that clippy performs are not repeated.
 
 #![allow(
     clippy::disallowed_methods,
@@ -17,7 +17,7 @@ use std::path::Path;
 #[path = "tidy/rust.rs"]
 mod rust;
 
-/// Who may name whom. `main.rs` and `lib.rs` may name everything.
+/// Allowed dependencies between top-level modules. `main.rs` and `lib.rs` may use any module.
 const EDGES: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("model", &["base"]),
@@ -33,15 +33,15 @@ const EDGES: &[(&str, &[&str])] = &[
     ("cli", &["base", "model", "compose"]),
 ];
 
-/// The crate that is a facade (`src/compat/`), and the only place that may name it: what else
-/// is asynchronous here is on smol, by its own names.
+/// The facade crates (`src/compat/`) and the only paths that may use them. All other async code
+/// uses smol directly.
 const FACADES: &[&str] = &["tokio", "tokio_stream"];
 const FACADES_IN: &[&str] = &["src/compat/", "src/host/gossip/", "tests/tidy"];
 
-/// Modules without clock, file, socket, thread, environment or chance.
+/// Modules that use no clock, file, socket, thread, environment or randomness.
 const PURE: &[&str] = &["base", "model", "compose", "logic"];
 
-/// What a pure module names of the standard library only in these forms.
+/// Standard library modules banned in pure modules, each with the items that are still allowed.
 const PURE_BANS: &[(&str, &[&str])] = &[
     ("std::fs", &[]),
     ("std::net", &["IpAddr", "Ipv4Addr", "Ipv6Addr", "SocketAddr", "AddrParseError"]),
@@ -53,7 +53,7 @@ const PURE_BANS: &[(&str, &[&str])] = &[
     ("std::time", &["Duration"]),
 ];
 
-/// The visible entries at the top; names that begin with a dot are not counted.
+/// Allowed top-level entries. Dotfiles are ignored.
 const TOP: &[&str] = &[
     "Cargo.toml",
     "Cargo.lock",
@@ -66,7 +66,7 @@ const TOP: &[&str] = &[
     "tests",
 ];
 
-/// Crates that must not come in, at any depth.
+/// Crates banned as direct or transitive dependencies.
 const BANNED_CRATES: &[&str] = &[
     "mio",
     "hyper",
@@ -76,14 +76,14 @@ const BANNED_CRATES: &[&str] = &[
     "async-global-executor",
     "zbus",
     "aws-lc-sys",
-    // Layers are packed with gzip or zstd, and no more.
+    // Only gzip and zstd layers are supported.
     "brotli",
     "bzip2",
     "lz4_flex",
     "xz2",
 ];
 
-/// Every file of the tree: its path with `/` between the parts, and its text (lossy).
+/// Maps each file's `/`-separated path to its lossily decoded text.
 type Tree = BTreeMap<String, String>;
 
 fn real_tree() -> Tree {
@@ -116,14 +116,15 @@ fn rust_files(tree: &Tree) -> impl Iterator<Item = (&str, &str)> {
         .map(|(path, text)| (path.as_str(), text.as_str()))
 }
 
-/// The top module that a file under `src/` belongs to.
+/// The top-level module of a file under `src/`.
 fn module(path: &str) -> Option<&str> {
     let first = path.strip_prefix("src/")?.split('/').next()?;
     let name = first.strip_suffix(".rs").unwrap_or(first);
     (!["main", "lib", "compat"].contains(&name)).then_some(name)
 }
 
-/// A forbidden `crate::`, `skep::` or `super::` edge between top modules, or one nobody listed.
+/// Finds forbidden `crate::`, `skep::` or `super::` dependencies between top-level modules, and
+/// unlisted modules.
 fn edges(tree: &Tree) -> Vec<String> {
     let mut wrong = Vec::new();
     let known = |name: &str| EDGES.iter().find(|(module, _)| *module == name);
@@ -150,7 +151,7 @@ fn edges(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// A pure module that names what acts on the world or reads it.
+/// Finds I/O and other side effects in pure modules.
 fn purity(tree: &Tree) -> Vec<String> {
     let mut wrong = Vec::new();
     for (path, text) in rust_files(tree) {
@@ -178,7 +179,7 @@ fn purity(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// A Rust file that does not begin by saying what it is.
+/// Finds Rust files that do not start with a module doc comment.
 fn module_docs(tree: &Tree) -> Vec<String> {
     rust_files(tree)
         .filter(|(_, text)| {
@@ -189,7 +190,7 @@ fn module_docs(tree: &Tree) -> Vec<String> {
         .collect()
 }
 
-/// Words that mean "not finished", and paths that climb.
+/// Finds markers of unfinished work, and paths that use `super` twice.
 fn unfinished(tree: &Tree) -> Vec<String> {
     const WORDS: &[&str] = &[concat!("FIX", "ME"), concat!("X", "XX")];
     const MACROS: &[&str] = &["todo!", "unimplemented!", "dbg!"];
@@ -220,8 +221,8 @@ fn unfinished(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// The facades in `src/compat/`: what names them outside gossip, what they name of skep, and one
-/// that would let `unsafe` in.
+/// Finds facade crates (`src/compat/`) that are used outside gossip, depend on skep, or do not
+/// forbid `unsafe`.
 fn facades(tree: &Tree) -> Vec<String> {
     let mut wrong = Vec::new();
     for (path, text) in rust_files(tree) {
@@ -243,7 +244,7 @@ fn facades(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// Something at the top that does not belong there.
+/// Finds unexpected top-level entries.
 fn top_level(tree: &Tree) -> Vec<String> {
     let tops: BTreeSet<&str> = tree.keys().filter_map(|path| path.split('/').next()).collect();
     tops.into_iter()
@@ -252,7 +253,7 @@ fn top_level(tree: &Tree) -> Vec<String> {
         .collect()
 }
 
-/// Crates that the binary must not hold.
+/// Finds banned crates in `Cargo.lock`.
 fn lock_file(tree: &Tree) -> Vec<String> {
     let mut wrong = Vec::new();
     let lock = tree.get("Cargo.lock").map_or("", String::as_str);
@@ -275,7 +276,7 @@ fn lock_file(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// A file of test data that no test reads: no source names it or a folder above it.
+/// Finds unused test data: no source mentions the file or a parent directory.
 fn test_data(tree: &Tree) -> Vec<String> {
     let sources: Vec<&str> = tree
         .iter()
@@ -296,7 +297,7 @@ fn test_data(tree: &Tree) -> Vec<String> {
     wrong
 }
 
-/// A number on the wire whose size depends on the machine.
+/// Finds platform-dependent integer types in serialized types.
 fn wire_sizes(tree: &Tree) -> Vec<String> {
     let mut wrong = Vec::new();
     for (path, text) in rust_files(tree).filter(|(path, _)| path.starts_with("src/model/")) {

@@ -1,4 +1,4 @@
-//! A service's life on one node, from the command line to the kernel.
+//! End-to-end tests of the service lifecycle on a single node.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -9,7 +9,7 @@ use crate::node::{Node, SKEP};
 use crate::terminal::Terminal;
 
 #[test]
-fn the_packed_image_runs_answers_scales_and_heals() {
+fn bundled_image_runs_serves_scales_and_recovers() {
     let node = Node::swarm();
     let id = node.ok(&[
         "service",
@@ -73,7 +73,7 @@ fn progress_is_drawn_on_a_terminal() {
     terminal.shows("overall progress: 0 out of 2 tasks");
     terminal.shows("1/2: ");
     terminal.shows("2/2: ");
-    // Up to the first line again, which is cleared and written anew.
+    // The cursor moves back to the first line, which is cleared and redrawn.
     terminal.shows("\u{1b}[");
     terminal.shows("overall progress: 2 out of 2 tasks");
     terminal.shows("running");
@@ -82,7 +82,7 @@ fn progress_is_drawn_on_a_terminal() {
     assert_eq!(terminal.code(), 0);
 }
 
-/// A socket in the network of a process.
+/// Binds a UDP socket in the network namespace of `pid`.
 pub(crate) fn datagram_socket(pid: i32, address: &str) -> UdpSocket {
     let netns = std::fs::File::open(format!("/proc/{pid}/ns/net")).expect("netns");
     let address = address.to_owned();
@@ -119,7 +119,7 @@ fn datagrams_to_a_published_port_reach_the_task_and_are_answered() {
 }
 
 #[test]
-fn a_port_that_another_program_holds_is_told() {
+fn port_conflict_with_another_program_is_reported() {
     let node = Node::swarm();
     let mut squatter =
         node.command("busybox").args(["nc", "-ll", "-p", "9090", "-e", "cat"]).spawn().expect("nc");
@@ -184,7 +184,7 @@ fn an_update_replaces_the_tasks_and_keeps_the_port() {
     for _ in 0..8 {
         assert_eq!(node.get("127.0.0.1:8081").as_deref(), Some("version-2\n"));
     }
-    // The command may see that all tasks are stable before the manager writes that it has seen it, too.
+    // The CLI may see that all tasks are stable before the manager records the update as completed.
     let service = node.wait("the update is completed", || {
         let service = node.api("/services/web");
         (service["UpdateStatus"]["State"] == "completed").then_some(service)
@@ -265,7 +265,7 @@ fn several_daemons_do_not_touch_each_other() {
 }
 
 #[test]
-fn packet_rules_that_another_program_flushes_are_put_back() {
+fn flushed_nftables_rules_are_restored() {
     let node = Node::swarm();
     node.ok(&["service", "create", "-q", "-d", "--name", "web", "skep/hello"]);
     node.wait_running("web", 1);
@@ -306,14 +306,14 @@ pub(crate) fn task_pid(task: &serde_json::Value) -> i32 {
     i32::try_from(pid).expect("pid")
 }
 
-/// SIGKILL.
+/// Sends SIGKILL to `pid`.
 pub(crate) fn kill(pid: i32) {
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)
         .expect("kill");
 }
 
 #[test]
-fn processes_that_the_kernel_kills_for_memory_are_told() {
+fn oom_kills_are_reported() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     for (name, code) in [("coped", 0), ("gave-up", 3)] {
@@ -328,10 +328,10 @@ fn processes_that_the_kernel_kills_for_memory_are_told() {
 }
 
 #[test]
-fn a_task_that_stops_leaves_the_rotation_and_gets_its_time() {
+fn stopping_task_leaves_the_load_balancer_and_gets_its_grace_period() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
-    // In hundredths of a second since the machine's start, as the loop below counts too.
+    // Timestamps are host uptime with a resolution of 10 ms, as in the loop below.
     let script = "now() { read up rest < /proc/uptime; echo $1 $up; }; \
         trap 'now term' TERM; httpd -f -p 80 -h /www & now ready; while :; do sleep 0.05; now beat; done";
     let create = ["service", "create", "-q", "-d", "--name", "web", "-p", "8083:80"];
@@ -343,7 +343,7 @@ fn a_task_that_stops_leaves_the_rotation_and_gets_its_time() {
         node.data_root().join(format!("tasks/{}/log/json.log", task["ID"].as_str().expect("id")));
     let pid = task_pid(&task);
     node.ok(&["service", "scale", "-d", "web=0"]);
-    // Its last words, read for as long as they are there.
+    // Keep reading the log until it is removed, to capture its last lines.
     let (mut answered, mut text) = (0.0, String::new());
     node.wait("its end", || {
         let asked = uptime();
@@ -364,7 +364,7 @@ fn a_task_that_stops_leaves_the_rotation_and_gets_its_time() {
     };
     let terms = times("term");
     assert_eq!(terms.len(), 1, "{text}");
-    // The signal comes after it has left the rotation: no request that begins then is answered.
+    // SIGTERM is sent after the task left the load balancer, so no later request succeeds.
     assert!(answered <= terms[0], "a request of {answered}, the signal at {}", terms[0]);
     let last = times("beat").pop().expect("beats");
     assert!(last - terms[0] > 5.0, "killed {} s after its signal", last - terms[0]);
@@ -377,7 +377,7 @@ fn uptime() -> f64 {
 }
 
 #[test]
-fn jobs_run_to_their_end_and_again_after_an_update() {
+fn jobs_complete_and_rerun_after_an_update() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     let create = ["service", "create", "--name", "sum", "--mode", "replicated-job"];
@@ -392,7 +392,7 @@ fn jobs_run_to_their_end_and_again_after_an_update() {
     let said = node.ok(&["service", "update", "--replicas", "4", "sum"]);
     assert!(said.contains("job progress: 4 out of 4 complete"), "{said}");
 
-    // One that fails is tried again; a global one runs on each node, which is this.
+    // A failed job is retried. A global job runs once per node, and there is one node.
     let once = "[ -e /data/tried ] && exit 0; >/data/tried; exit 3";
     let create = ["service", "create", "--name", "once", "--mode", "global-job"];
     let more = ["--mount", "source=tries,target=/data", "--restart-condition", "on-failure"];
@@ -403,7 +403,7 @@ fn jobs_run_to_their_end_and_again_after_an_update() {
 
     for client in all() {
         let docker = Docker::new(client, &node.socket(), &node.dir);
-        // It waits until the job is complete, by what the API says of its runs.
+        // The client waits for completion, based on the job status in the API.
         let job = ["service", "create", "-q", "--mode", "replicated-job", "busybox:test", "true"];
         let id = docker.ok(&job);
         let complete = || {

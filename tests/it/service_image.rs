@@ -1,4 +1,4 @@
-//! Where a service's image comes from: a registry when it is not here, and nowhere when it is.
+//! Tests that a service pulls a missing image and needs no registry for a local one.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::effort::time_budget;
 use crate::node::Node;
 use crate::pushed::{Registry, push};
 
-/// An image of a web server that says `greeting`, pushed.
+/// Pushes the image of a web server that responds with `greeting`.
 fn build_and_push(node: &Node, name: &str, greeting: &str) {
     busybox_archive(&node.dir.join("unused.tar"), "unused", &node.dir);
     let root = node.dir.join("busybox-root");
@@ -19,7 +19,7 @@ fn build_and_push(node: &Node, name: &str, greeting: &str) {
 }
 
 #[test]
-fn an_image_that_is_not_here_is_pulled_and_then_no_registry_is_needed() {
+fn missing_image_is_pulled_and_then_needs_no_registry() {
     let mut node = Node::swarm();
     let registry = Registry::start(&node);
     build_and_push(&node, "web:v1", "first\n");
@@ -32,7 +32,7 @@ fn an_image_that_is_not_here_is_pulled_and_then_no_registry_is_needed() {
     assert!(image.starts_with("127.0.0.1:5000/web:v1@sha256:"), "pinned: {image}");
     assert!(node.ok(&["service", "ls"]).contains(" 127.0.0.1:5000/web:v1 "));
 
-    // The same tag again, with something else behind it.
+    // Push different content under the same tag.
     build_and_push(&node, "web:v1", "second\n");
     node.ok(&["service", "update", "--image", "127.0.0.1:5000/web:v1", "web"]);
     assert_eq!(node.get("127.0.0.1:8080").as_deref(), Some("second\n"));
@@ -53,7 +53,7 @@ fn an_image_that_is_not_here_is_pulled_and_then_no_registry_is_needed() {
 }
 
 #[test]
-fn an_image_that_cannot_be_had_is_told_and_comes_by_itself_later() {
+fn pull_failure_is_reported_and_retried() {
     let node = Node::swarm();
     let said = node.skep(&[
         "service",
@@ -138,10 +138,11 @@ fn a_registry_error_never_moves_a_service_to_an_older_image() {
     assert_eq!(template("web")["ContainerSpec"]["Image"], LATEST);
 }
 
-/// A registry inside a node's network that takes connections, by its backlog, and never answers.
+/// Listens in the node's network namespace. Connections queue in the backlog and never get a
+/// response.
 fn dead_registry(node: &Node) -> TcpListener {
     let netns = format!("/run/netns/{}", node.netns);
-    // Only the thread that makes the socket changes its network.
+    // `setns` affects only the thread that creates the socket.
     let made = std::thread::spawn(move || {
         let netns = std::fs::File::open(netns).expect("netns");
         nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET).expect("setns");
@@ -151,7 +152,7 @@ fn dead_registry(node: &Node) -> TcpListener {
 }
 
 #[test]
-fn a_registry_that_never_answers_holds_up_nothing_but_its_own_tasks() {
+fn unresponsive_registry_blocks_only_its_own_tasks() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     let dead = dead_registry(&node);

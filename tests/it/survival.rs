@@ -1,4 +1,4 @@
-//! What a crash of the daemon, a reboot and a full disk may not break.
+//! Tests of recovery from daemon crashes, reboots and a full disk.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ use crate::effort::{rounds, time_budget};
 use crate::node::{Node, PATIENCE, must};
 use crate::service::task_pid;
 
-/// Ten tasks run again so soon after the daemon's start.
+/// Time limit for ten tasks to run again after the daemon starts.
 const RESTART_MAX: Duration = Duration::from_secs(2);
 
 fn pids(node: &Node, service: &str) -> Vec<i32> {
@@ -26,10 +26,11 @@ fn seed() -> u64 {
     seed
 }
 
-/// More descriptors of one kind than before that are no leak: connections that are just served.
+/// Extra file descriptors of one kind that do not count as a leak. Allows for in-flight
+/// connections.
 const OPEN_MORE_MAX: usize = 6;
 
-/// What a node has of the kernel: counted before and after.
+/// A node's kernel resources, compared before and after a test to detect leaks.
 #[derive(Debug, PartialEq, Eq)]
 struct Belongings {
     all: Vec<String>,
@@ -41,7 +42,7 @@ fn descriptors(node: &Node) -> BTreeMap<String, usize> {
     let mut open = BTreeMap::new();
     let folder = format!("/proc/{}/fd", node.daemon_pid());
     for entry in std::fs::read_dir(folder).expect("descriptors").flatten() {
-        // One may be closed meanwhile.
+        // The descriptor may have been closed since the listing.
         let Ok(target) = std::fs::read_link(entry.path()) else { continue };
         let target = target.display().to_string();
         let kind = match target.split_once(":[") {
@@ -101,7 +102,7 @@ fn belongings(node: &Node) -> Belongings {
     Belongings { all, open: descriptors(node) }
 }
 
-/// Waits until the node has what it had before: nothing lost, nothing leaked.
+/// Waits until the node's resources match `before`, with none lost or leaked.
 fn wait_for_belongings(node: &Node, before: &Belongings, when: &str) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -145,7 +146,7 @@ fn kills_at_random_moments_lose_and_duplicate_nothing() {
     let before = belongings(&node);
     let mut acknowledged = 1;
     for round in 0..rounds(10, 50) {
-        // A scale of a second service is under way when the daemon dies, now and then.
+        // In some rounds the daemon is killed while a second service is being scaled.
         let target = 1 + rng.below(4);
         if round == 0 {
             node.ok(&["service", "create", "-q", "-d", "--name", "busy", "skep/hello"]);
@@ -180,8 +181,8 @@ fn kills_at_random_moments_lose_and_duplicate_nothing() {
     assert_eq!(pids(&node, "steady"), steady);
 }
 
-/// What passes the fail points, while the daemon may die at any of them: `$1` is the program, `$2`
-/// the daemon's socket, `$3` an archive with the image `tried:1`, `$4` the fail point.
+/// A workload that reaches the fail points. The daemon may crash at any of them. `$1` is the
+/// binary, `$2` the daemon's socket, `$3` an archive of the image `tried:1`, `$4` the fail point.
 const WORK: &str = r#"
 until curl -sf --unix-socket "$2" http://localhost/_ping >/dev/null; do sleep 0.02; done
 set -e
@@ -240,7 +241,7 @@ fn survive_fail_points(first: usize) {
             .stderr(Stdio::null())
             .spawn()
             .expect("sh");
-        // Work that fails did so because the daemon died, or is about to be seen dead.
+        // If the workload fails, the daemon has crashed, although its exit may not be visible yet.
         let died = node.wait("the work is done or the daemon dies", || {
             let done = work.try_wait().expect("sh").is_some_and(|status| status.success());
             let died = node.daemon_has_ended();
@@ -249,7 +250,7 @@ fn survive_fail_points(first: usize) {
         if !died {
             unpassed.push(point.name());
         }
-        // It may wait for a daemon that is gone.
+        // The workload may still be waiting for the crashed daemon.
         work.kill().expect("kill");
         work.wait().expect("sh");
         node.kill_daemon();
@@ -261,13 +262,13 @@ fn survive_fail_points(first: usize) {
         node.skep(&["image", "rm", "tried:1"]);
         node.ok(&["volume", "prune", "-f", "--all"]);
     }
-    // The proxy runs all the time here; its start has a test of its own.
+    // The proxy is already running here. A separate test covers its startup.
     unpassed.retain(|name| *name != "proxy.started");
     assert!(unpassed.is_empty(), "the workload does not reach these fail points: {unpassed:?}");
 }
 
 #[test]
-fn a_daemon_that_dies_as_its_proxy_starts_goes_on() {
+fn daemon_recovers_from_a_crash_during_proxy_startup() {
     let mut node = Node::swarm();
     node.stop_daemon();
     node.spawn_daemon(&[("SKEP_FAILPOINT", "proxy.started")]);
@@ -299,7 +300,7 @@ fn load_sees_no_error_over_kills_and_an_upgrade() {
     node.wait("an answer", || node.get("127.0.0.1:8080"));
     let mut load = node
         .command("wrk")
-        // By itself it calls an answer after two seconds an error.
+        // By default wrk counts a response slower than two seconds as an error.
         .args(["-c50", "-t2", "-d600s", "--timeout", "20s", "http://127.0.0.1:8080/"])
         .stdout(Stdio::piped())
         .spawn()
@@ -308,7 +309,7 @@ fn load_sees_no_error_over_kills_and_an_upgrade() {
         node.kill_daemon();
         node.start_daemon();
     }
-    // An upgrade: another file with the same program and another build id.
+    // Simulate an upgrade with a copy of the binary, which has a different build id.
     let upgraded = node.dir.join("skep-upgraded");
     must(node.command("cp").arg(crate::node::SKEP).arg(&upgraded));
     node.stop_daemon();
@@ -316,7 +317,7 @@ fn load_sees_no_error_over_kills_and_an_upgrade() {
     node.start_daemon();
     node.wait("a new proxy beside the old", || (node.proxy_pids().len() == 2).then_some(()));
     assert!(load.try_wait().expect("wrk").is_none(), "the load ended too early");
-    // It tells what it saw when it is interrupted.
+    // wrk prints its statistics on SIGINT.
     let pid = nix::unistd::Pid::from_raw(i32::try_from(load.id()).expect("pid"));
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).expect("kill");
     let output = load.wait_with_output().expect("wrk");
@@ -339,7 +340,7 @@ fn a_clean_stop_is_quick_and_leaves_containers_running() {
 }
 
 #[test]
-fn a_container_that_ends_while_the_daemon_is_away_is_replaced() {
+fn container_that_exits_while_the_daemon_is_down_is_replaced() {
     let mut node = Node::swarm();
     node.ok(&[
         "service",
@@ -364,7 +365,7 @@ fn a_container_that_ends_while_the_daemon_is_away_is_replaced() {
     assert_eq!(failed[0]["Status"]["Err"], "task: non-zero exit (137)");
 }
 
-/// Ends every process of the node and takes its exec root away, as a power cut does.
+/// Simulates power loss: kills all of the node's processes and removes its exec root.
 pub(crate) fn power_cut(node: &mut Node) {
     node.kill_daemon();
     crate::node::sweep(&node.dir);
@@ -374,7 +375,7 @@ pub(crate) fn power_cut(node: &mut Node) {
     std::fs::remove_dir_all(node.exec_root()).expect("exec root");
 }
 
-/// Cuts the power and starts the node; how long its ten tasks took to run again.
+/// Power-cycles the node and returns how long its ten tasks took to run again.
 fn reboot(node: &mut Node) -> Duration {
     power_cut(node);
     let begun = Instant::now();
@@ -396,8 +397,8 @@ fn after_a_reboot_the_last_known_set_runs_again() {
     let create = ["service", "create", "-q", "-d", "--name", "web", "--replicas", "10"];
     node.ok(&[&create[..], &["-p", "8080:80", "skep/hello"]].concat());
     node.wait_running("web", 10);
-    // The budget is the release build's; a debug build on a busy machine is measured by what it took
-    // to start them the first time.
+    // The budget applies to release builds. A debug build on a busy host is measured against the
+    // time of the first start.
     let first = begun.elapsed();
     let limit = if cfg!(debug_assertions) { RESTART_MAX.max(2 * first) } else { RESTART_MAX };
     let took = reboot(&mut node);
@@ -427,7 +428,7 @@ fn a_full_disk_refuses_writes_and_recovers() {
     node.kill_daemon();
     node.start_daemon();
     assert_eq!(pids(&node, "web"), before, "a daemon starts on a full disk");
-    // What makes room is possible, though not together with what the node itself has to write.
+    // A write that frees space succeeds, unless it is batched with the node's own writes.
     node.wait("a service can be removed", || {
         let said = node.skep(&["service", "rm", "spare"]);
         (said.code == 0).then_some(())
@@ -448,7 +449,7 @@ fn a_full_disk_refuses_writes_and_recovers() {
 }
 
 #[test]
-fn a_shim_that_stands_still_keeps_neither_the_daemon_nor_its_task() {
+fn stopped_shim_blocks_neither_daemon_startup_nor_task_removal() {
     let mut node = Node::swarm();
     node.ok(&["service", "create", "-q", "-d", "--name", "web", "-p", "8080:80", "skep/hello"]);
     let create = ["service", "create", "-q", "-d", "--stop-grace-period", "1s", "--name", "stuck"];
@@ -476,7 +477,7 @@ fn a_shim_that_stands_still_keeps_neither_the_daemon_nor_its_task() {
 }
 
 #[test]
-fn init_on_a_full_disk_says_so_and_works_once_there_is_room() {
+fn init_fails_on_a_full_disk_and_succeeds_after_space_is_freed() {
     let node = Node::start_on_small_disk(400 << 20);
     let ballast = node.data_root().join("ballast");
     node.fill(&ballast);

@@ -1,4 +1,4 @@
-//! A terminal for programs that draw on one.
+//! A pseudo-terminal for testing interactive output.
 
 use std::fs::File;
 use std::io::Read;
@@ -11,7 +11,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 
 use crate::node::{Node, PATIENCE, pause};
 
-/// A terminal with a program in it.
+/// A program running on a pseudo-terminal.
 pub(crate) struct Terminal {
     pub(crate) master: OwnedFd,
     child: Child,
@@ -41,7 +41,8 @@ impl Terminal {
         assert_eq!(written, text.len());
     }
 
-    /// Waits until it has shown this, and forgets all up to there. Returns what came before it.
+    /// Waits for `wanted` in the output and consumes the output through it. Returns the preceding
+    /// text.
     pub(crate) fn shows(&mut self, wanted: &str) -> String {
         let deadline = Instant::now() + PATIENCE;
         let mut master = File::from(self.master.try_clone().expect("master"));

@@ -1,4 +1,4 @@
-//! What a cluster trusts as time goes by: its root, certificates, keys, and clocks that are wrong.
+//! Tests of root CA rotation, certificate renewal, gossip key rotation and clock skew.
 
 use std::path::PathBuf;
 
@@ -9,10 +9,10 @@ use skep::model::peer::{Call, Refusal};
 use super::cluster::{Cluster, address};
 use super::node::Node;
 
-/// Where the keys of a node's gossip are kept, behind the head of the file and their number.
+/// Byte range of the first gossip key in the file, after the header and the key count.
 const KEYS: std::ops::Range<usize> = 21..53;
 
-/// The number of these keys, and the one that seals.
+/// Returns the number of gossip keys and the key used for encryption.
 pub(crate) fn gossip_keys(node: &Node) -> Option<(u8, Vec<u8>)> {
     let file = std::fs::read(node.data_root().join("node/gossip")).ok()?;
     Some((*file.get(KEYS.start - 1)?, file.get(KEYS)?.to_owned()))
@@ -23,7 +23,7 @@ fn certificate(node: &Node) -> Vec<u8> {
 }
 
 #[test]
-fn a_new_root_takes_the_place_of_the_old_one_when_every_node_has_it() {
+fn root_rotation_completes_when_every_node_has_the_new_root() {
     let mut cluster = Cluster::new(4);
     let first = &cluster.nodes[0];
     let flags = ["--cert-expiry", "2h", "--dispatcher-heartbeat", "30s"];
@@ -40,7 +40,7 @@ fn a_new_root_takes_the_place_of_the_old_one_when_every_node_has_it() {
     assert_eq!(first.ok(&["node", "ls", "--format", "{{.TLSStatus}}"]), "Ready\nReady\nReady");
     for issuer in ["CertIssuerSubject", "CertIssuerPublicKey"] {
         let shown = first.api("/nodes")[0]["Description"]["TLSInfo"][issuer].clone();
-        // A sequence in DER.
+        // A base64-encoded DER SEQUENCE starts with `M`.
         assert!(shown.as_str().is_some_and(|it| it.starts_with('M')), "{issuer}: {shown}");
     }
     first.ok(&["update", "--dispatcher-heartbeat", "10s"]);
@@ -53,7 +53,7 @@ fn a_new_root_takes_the_place_of_the_old_one_when_every_node_has_it() {
     let refused = first.fails(&["ca", "--rotate", "--cert-expiry", "59m"]);
     assert!(refused.err.contains("minimum certificate expiry time"), "{refused:?}");
 
-    // One that is off holds it up, and is not locked out.
+    // An offline node delays the rotation and is not locked out.
     cluster.nodes[2].stop_daemon();
     let first = &cluster.nodes[0];
     first.ok(&["ca", "--rotate", "--detach", "--cert-expiry", "3h"]);
@@ -78,13 +78,13 @@ fn a_new_root_takes_the_place_of_the_old_one_when_every_node_has_it() {
     let token = first.ok(&["join-token", "-q", "worker"]);
     cluster.nodes[3].ok(&["join", "--token", &token, &address(0)]);
     cluster.wait_state(0, 3, "ready");
-    // A second time, waiting for it.
+    // Rotate again, this time waiting for completion.
     let third_root = cluster.nodes[1].ok(&["ca", "--rotate", "-q"]);
     assert!(third_root.starts_with("-----BEGIN CERTIFICATE-----") && third_root != new_root);
 }
 
 #[test]
-fn the_key_of_gossip_is_another_one_when_a_node_was_removed() {
+fn gossip_key_rotates_when_a_node_is_removed() {
     let cluster = Cluster::swarm(&["worker", "worker"]);
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
     let before = second.wait("keys", || gossip_keys(second));
@@ -103,7 +103,7 @@ fn the_key_of_gossip_is_another_one_when_a_node_was_removed() {
 }
 
 #[test]
-fn the_key_of_gossip_is_another_one_each_half_day() {
+fn gossip_key_rotates_every_twelve_hours() {
     let (clocks, nodes) = Clocks::new(2, "key");
     let mut cluster = Cluster::of(nodes);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
@@ -126,7 +126,7 @@ fn the_key_of_gossip_is_another_one_each_half_day() {
     assert_eq!(gossip_keys(first), gossip_keys(second));
 }
 
-/// Machines whose clocks are wrong by what is written into files.
+/// Per-node clock offsets, set through files.
 pub(crate) struct Clocks {
     files: Vec<PathBuf>,
 }
@@ -148,7 +148,7 @@ impl Clocks {
     }
 
     fn set_secs(&self, n: usize, secs: i64) {
-        // Whole or not at all, as a clock is set.
+        // Rename, so that the clock changes atomically.
         let file = &self.files[n];
         let new = file.with_extension("new");
         std::fs::write(&new, secs.to_string()).expect("clock");
@@ -164,7 +164,7 @@ impl Drop for Clocks {
     }
 }
 
-/// Back beyond 1970.
+/// An offset in days that reaches back before 1970.
 const TO_1970: i64 = -40_000;
 
 fn join(cluster: &Cluster, n: usize, role: &str) {
@@ -182,7 +182,7 @@ fn clocks_in_1970_at_init_and_at_join() {
     join(&cluster, 1, "worker");
     clocks.set(2, TO_1970);
     join(&cluster, 2, "worker");
-    // The manager learns what time it is: nothing that it issued is void by that.
+    // Correcting the manager's clock does not invalidate the certificates it issued.
     let before = certificate(&cluster.nodes[1]);
     clocks.set(0, 0);
     cluster.nodes[1].wait("it has another certificate", || {
@@ -198,13 +198,13 @@ fn clocks_in_1970_at_init_and_at_join() {
 }
 
 #[test]
-fn a_board_that_was_off_for_120_days_renews_and_serves() {
+fn node_offline_for_120_days_renews_and_serves() {
     let (clocks, nodes) = Clocks::new(3, "120");
     let mut cluster = Cluster::of(nodes);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     join(&cluster, 1, "manager");
     join(&cluster, 2, "worker");
-    // All of them were in the drawer: no certificate is good any more.
+    // All nodes were offline for so long that every certificate has expired.
     let before: Vec<_> = cluster.nodes.iter().map(certificate).collect();
     for n in [2, 1, 0] {
         cluster.nodes[n].stop_daemon();
@@ -241,7 +241,7 @@ fn a_clock_that_goes_14_years_ahead_and_comes_back() {
         cluster.wait_state(0, 1, "ready");
     }
     join(&cluster, 2, "worker");
-    // The same at a worker: what it holds seems to be long over, and it may renew it.
+    // The same jump on a worker: its certificate appears long expired, but it may still renew it.
     cluster.nodes[2].stop_daemon();
     clocks.set(2, 14 * 365);
     cluster.nodes[2].start_daemon();
@@ -253,7 +253,7 @@ fn a_clock_that_goes_14_years_ahead_and_comes_back() {
 }
 
 #[test]
-fn a_certificate_is_renewed_after_half_of_its_life_and_before_its_end() {
+fn certificate_is_renewed_between_half_life_and_expiry() {
     let (clocks, nodes) = Clocks::new(2, "life");
     let mut cluster = Cluster::of(nodes);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
@@ -272,7 +272,7 @@ fn a_certificate_is_renewed_after_half_of_its_life_and_before_its_end() {
         for n in 0..2 {
             clocks.set_secs(n, minutes * 60);
         }
-        // It looks when it starts, and every ten minutes.
+        // The node checks for renewal at startup and every ten minutes.
         cluster.nodes[1].stop_daemon();
         cluster.nodes[1].start_daemon();
         cluster.wait_state(0, 1, "ready");
@@ -285,7 +285,7 @@ fn a_certificate_is_renewed_after_half_of_its_life_and_before_its_end() {
     }
 }
 
-/// How node 2 answers node 1, which shows `credentials`.
+/// Dials node 2 from node 1 with `credentials` and returns the outcome.
 fn answered(cluster: &Cluster, credentials: &Credentials, call: Call) -> Result<(), DialError> {
     let namespace = std::fs::File::open(format!("/run/netns/{}", cluster.nodes[1].netns)).unwrap();
     let there = format!("{}:2377", address(2)).parse().unwrap();
@@ -300,7 +300,7 @@ fn answered(cluster: &Cluster, credentials: &Credentials, call: Call) -> Result<
 }
 
 #[test]
-fn who_was_a_manager_may_ask_no_node_for_logs_or_a_shell_with_the_certificate_of_then() {
+fn demoted_manager_cannot_request_logs_or_exec_with_its_old_certificate() {
     let cluster = Cluster::swarm(&["manager", "worker"]);
     let second = &cluster.nodes[1];
     let old = Credentials::read(&second.data_root(), None).unwrap().unwrap();

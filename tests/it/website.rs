@@ -1,4 +1,4 @@
-//! The first thing that anybody does: a web site of a real nginx, from a registry to the browser.
+//! End-to-end test of a website served by a real nginx, from registry pull to HTTP response.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use crate::nginx;
 use crate::node::Node;
 use crate::pushed::{Registry, push};
 
-/// Pushes Debian's nginx as an image that says `greeting`.
+/// Pushes Debian's nginx as an image that responds with `greeting`.
 fn push_nginx(node: &Node, name: &str, greeting: &str) {
     let root = nginx::files(&node.dir, greeting);
     let command = r#"["nginx", "-g", "daemon off;"]"#;
@@ -19,13 +19,13 @@ fn push_nginx(node: &Node, name: &str, greeting: &str) {
     );
 }
 
-/// Who answers, over some connections.
+/// Returns the host names of the tasks that respond over several connections.
 fn hosts(node: &Node) -> BTreeSet<String> {
     (0..12).filter_map(|_| node.get("127.0.0.1:8080/host")).collect()
 }
 
 #[test]
-fn a_web_site_of_a_real_nginx_runs_scales_is_updated_and_goes() {
+fn nginx_service_runs_scales_updates_and_is_removed() {
     let node = Node::swarm();
     let _registry = Registry::start(&node);
     push_nginx(&node, "nginx:alpine", "Welcome to nginx!\n");
@@ -49,7 +49,7 @@ fn a_web_site_of_a_real_nginx_runs_scales_is_updated_and_goes() {
     let ls = node.ok(&["service", "ls"]);
     assert!(ls.contains("3/3") && ls.contains("*:8080->80/tcp"), "{ls}");
 
-    // What nginx writes to its access log, by way of /dev/stdout.
+    // nginx writes its access log to /dev/stdout.
     node.get("127.0.0.1:8080/missing");
     let line = node.wait("the request is in the log", || {
         let logs = node.ok(&["service", "logs", "website"]);
@@ -57,7 +57,7 @@ fn a_web_site_of_a_real_nginx_runs_scales_is_updated_and_goes() {
     });
     assert!(line.starts_with("website.") && line.contains("    | "), "{line}");
     let tail = node.skep(&["service", "logs", "--tail", "1", "website"]);
-    // One has told its error on stderr, and here it comes out there too.
+    // One task logged an error to stderr, which the CLI also prints to stderr.
     let lines = tail.out.lines().count() + tail.err.lines().count();
     assert_eq!(lines, 3, "the last line of each task: {tail:?}");
 
@@ -70,7 +70,7 @@ fn a_web_site_of_a_real_nginx_runs_scales_is_updated_and_goes() {
     }
     let ps = node.ok(&["service", "ps", "website"]);
     assert_eq!(ps.lines().filter(|line| line.contains("\\_ website.")).count(), 3, "{ps}");
-    // SIGQUIT, the image's own signal, ends nginx well; SIGKILL would not.
+    // The image's stop signal, SIGQUIT, makes nginx exit cleanly. SIGKILL would give 137.
     assert!(!ps.contains("137"), "{ps}");
 
     assert_eq!(node.ok(&["service", "rm", "website"]), "website");

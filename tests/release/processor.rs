@@ -1,8 +1,9 @@
-//! Seals, opens and unpacks on the processor that a binary is for: a log that is recovered, TLS between two processes,
-//! and an image.
-//! An emulator for one program passes too little of the kernel on for the daemon, and the machines that can be
-//! emulated whole have newer processors, on which other code for ciphers is chosen. `release.sh` beside this
-//! folder builds it like the binary and runs it: `processor FOLDER IMAGE`.
+//! Exercises encryption and decompression on the target CPU: WAL recovery, TLS between two
+//! processes, and image unpacking.
+//!
+//! A user-mode emulator exposes too little of the kernel to run the daemon, and full-system
+//! emulators have newer CPUs, which select different cipher code. `release.sh` builds this like the
+//! release binary and runs it as `processor FOLDER IMAGE`.
 
 #![allow(
     unsafe_code,
@@ -40,7 +41,7 @@ const NOW: Wall = Wall(70 * 365 * 86_400_000_000);
 fn main() {
     let words: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
     let [folder, image] = &words[..] else { panic!("a folder and an image are needed") };
-    // In this order: a process may only be split as long as it has one thread.
+    // The order matters: forking is only safe while the process has a single thread.
     a_log_is_recovered_after_a_crash(folder);
     println!("log recovered");
     two_processes_shake_hands();
@@ -49,7 +50,7 @@ fn main() {
     println!("image unpacked");
 }
 
-/// Runs `child` in a process of its own and tells how that ended.
+/// Runs `child` in a forked process and returns its exit status.
 fn split(child: impl FnOnce(), parent: impl FnOnce()) -> WaitStatus {
     // SAFETY: there is no other thread yet.
     match unsafe { fork() }.unwrap() {
@@ -83,7 +84,7 @@ fn a_log_is_recovered_after_a_crash(folder: &Path) {
     assert_eq!(found.entries, (1..=100).map(entry).collect::<Vec<_>>());
 }
 
-/// Its layers are packed in two ways; what comes out has the digests that the image tells.
+/// Unpacks an image with a gzip and a zstd layer. The output must match the image's digests.
 fn an_image_is_unpacked(folder: &Path, image: &Path) {
     let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
     let config = RegistryConfig { limits, ..RegistryConfig::default() };

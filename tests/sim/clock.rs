@@ -1,23 +1,23 @@
-//! A machine's two clocks. The monotonic one never jumps but runs up to one in a hundred fast or
-//! slow; the wall clock jumps, also to 1970.
+//! A simulated host's clocks. The monotonic clock never jumps but drifts by up to 1%. The wall
+//! clock can jump, even to 1970.
 
 use skep::base::rng::Rng;
 use skep::base::time::{Now, Span, Time, Wall};
 
-/// Where the true wall clock stands when a run begins.
+/// True wall time at the start of a run.
 pub(crate) const WALL_START: u64 = 1_700_000_000_000_000;
 
-/// Most that a monotonic clock is off, in millionths.
+/// Maximum drift of a monotonic clock, in parts per million.
 pub(crate) const DRIFT_PPM_MAX: i64 = 10_000;
 
-/// Both clocks of one machine.
+/// The monotonic and wall clocks of one host.
 #[derive(Clone, Debug)]
 pub(crate) struct Clock {
-    /// True time at which `base` was right.
+    /// True time at which the monotonic clock read `base`.
     origin: Time,
     base: u64,
     ppm: i64,
-    /// Wall time less true time.
+    /// Wall time minus true time.
     wall: i64,
 }
 
@@ -28,26 +28,25 @@ impl Clock {
         clock
     }
 
-    /// The monotonic clock begins anew, somewhere.
+    /// Restarts the monotonic clock at a random value.
     pub(crate) fn reboot(&mut self, rng: &mut Rng, now: Time) {
         self.origin = now;
         self.base = 1_000_000 + rng.below(1_000_000_000);
     }
 
-    /// From now on the clock runs this much faster.
+    /// Sets the drift rate from `now` on.
     pub(crate) fn drift(&mut self, now: Time, ppm: i64) {
         self.base = self.mono(now).0;
         self.origin = now;
         self.ppm = ppm.clamp(-DRIFT_PPM_MAX, DRIFT_PPM_MAX);
     }
 
-    /// The wall clock is set.
     pub(crate) fn set_wall(&mut self, now: Time, wall: Wall) {
         let truth = WALL_START + now.0;
         self.wall = i64::try_from(wall.0).unwrap() - i64::try_from(truth).unwrap();
     }
 
-    /// The wall clock is right again.
+    /// Resets the wall clock to the true time.
     pub(crate) const fn right_wall(&mut self) {
         self.wall = 0;
     }

@@ -1,8 +1,8 @@
-//! A manager's disk: what is durable, what is being written, and what goes wrong with it.
+//! A simulated manager disk, with durable state, pending writes and faults.
 //!
-//! Writes are performed in the order of their tickets, as many at once as wait when the disk is free
-//! (group commit). A crash keeps any first part of what was under way. A full disk refuses; a slow
-//! one takes its time; a cut tail and a lost disk lose what was acknowledged.
+//! Writes complete in ticket order. All writes queued when the disk becomes idle form one batch
+//! (group commit). A crash keeps an arbitrary prefix of the pending writes. A full disk rejects
+//! writes and a slow one delays them. A truncated tail or a lost disk loses acknowledged writes.
 
 use std::collections::VecDeque;
 
@@ -12,17 +12,17 @@ use skep::base::time::{Span, Time};
 use skep::logic::raft::io::{Entry, Payload, Recovered, Snapshot, Ticket, Write};
 use skep::model::wire::HardState;
 
-/// One thing to be made durable.
+/// A queued disk operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Job {
     Write(Ticket, Write),
-    /// A write that makes room: a full disk has a reserve for it.
+    /// A write that frees space. It uses the reserve, so it succeeds on a full disk.
     Urgent(Ticket, Write),
-    /// The store's own snapshot: the log below it goes.
+    /// A local snapshot of the store, which compacts the log up to its index.
     Save(Snapshot),
 }
 
-/// What the machine is to be told.
+/// A completion to report to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Done {
     Persisted(Ticket),
@@ -31,32 +31,31 @@ pub(crate) enum Done {
     SaveRefused(u64),
 }
 
-/// What is durable.
+/// The durable state.
 #[derive(Clone, Debug, Default)]
 struct Platter {
     hard: HardState,
     snapshot: Option<Snapshot>,
-    /// Behind the snapshot, consecutive.
+    /// Consecutive entries after the snapshot.
     log: Vec<Entry>,
-    /// The tail was cut here, and it is not yet known to be whole again.
+    /// The index at which the tail was truncated, until the log is known to be complete again.
     cut: Option<u64>,
 }
 
-/// The disk.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     platter: Platter,
-    /// Term and vote as they were before the last change: what a cut tail brings back.
+    /// Term and vote before the last change. Losing the tail can restore them.
     before: HardState,
     queue: VecDeque<Job>,
-    /// So many of the queue are being written.
+    /// Number of queued jobs in the current batch.
     writing: usize,
-    /// A write was refused: nothing is taken until the machine has been told.
+    /// A write was rejected. No job is accepted until the state machine has been notified.
     refused: bool,
     pub full: bool,
     /// Median time of one fdatasync.
     pub fsync: Span,
-    /// Nothing ends before this time.
+    /// No job completes before this time.
     pub stalled: Time,
     pub writes: u64,
     pub bytes: u64,
@@ -67,7 +66,7 @@ impl Disk {
         Self { fsync, ..Self::default() }
     }
 
-    /// A disk on which a new member's first snapshot lies.
+    /// Initializes the disk with a new member's first snapshot.
     pub(crate) fn format(&mut self, snapshot: Snapshot) {
         let term = snapshot.term;
         self.platter.hard = HardState { term, vote: None, commit: snapshot.index };
@@ -75,13 +74,13 @@ impl Disk {
         self.platter.snapshot = Some(snapshot);
     }
 
-    /// Everything on it is gone; the disk itself is as it was.
+    /// Erases all data but keeps the full and stalled faults.
     pub(crate) fn wipe(&mut self, fsync: Span) {
         let (full, stalled) = (self.full, self.stalled);
         *self = Self { full, stalled, ..Self::new(fsync) };
     }
 
-    /// Queues a job; true when the disk was idle and is to be started.
+    /// Queues a job. Returns true if the disk was idle and must be started.
     pub(crate) fn push(&mut self, job: Job) -> bool {
         if self.refused {
             return false;
@@ -90,7 +89,7 @@ impl Disk {
         self.writing == 0
     }
 
-    /// Starts on all that waits; how long that takes.
+    /// Starts the next batch and returns its duration.
     pub(crate) fn start(&mut self, rng: &mut Rng, now: Time) -> Option<Span> {
         if self.refused || self.queue.is_empty() {
             return None;
@@ -102,7 +101,7 @@ impl Disk {
         Some(took + self.stalled.since(now))
     }
 
-    /// What was being written is durable, or refused.
+    /// Completes the current batch, persisting or rejecting each job.
     pub(crate) fn finish(&mut self) -> Vec<Done> {
         let mut done = Vec::new();
         let mut last = None;
@@ -137,7 +136,7 @@ impl Disk {
         done
     }
 
-    /// What is persisted from here on follows what is there.
+    /// Accepts jobs again after a rejection. Later writes continue from the durable state.
     pub(crate) fn resume(&mut self) {
         self.refused = false;
     }
@@ -155,7 +154,7 @@ impl Disk {
         self.platter.log.last().map_or_else(|| self.base(), |entry| entry.index)
     }
 
-    /// Whether this very entry is durable, in the log or in the snapshot.
+    /// Whether this exact entry is durable, in the log or in the snapshot.
     pub(crate) fn holds(&self, index: u64, term: u64) -> bool {
         let base = self.base();
         if index <= base {
@@ -165,26 +164,27 @@ impl Disk {
         self.platter.log.get(at).is_some_and(|entry| entry.term == term)
     }
 
-    /// Term and vote as they are durable.
+    /// The durable term and vote.
     pub(crate) const fn vote(&self) -> (u64, Option<NodeId>) {
         (self.platter.hard.term, self.platter.hard.vote)
     }
 
-    /// Nothing was ever written: what it held before it was emptied is forgotten.
+    /// Whether nothing has been written since the disk was created or wiped.
     pub(crate) fn is_new(&self) -> bool {
         let Platter { hard, snapshot, log, cut } = &self.platter;
         *hard == HardState::default() && snapshot.is_none() && log.is_empty() && cut.is_none()
     }
 
-    /// Makes a write durable, of its entries the first `entries`.
+    /// Persists a write, limited to its first `entries` entries.
     fn perform(&mut self, write: &Write, entries: usize) {
         if self.is_new() {
             self.cut();
         }
         match write {
             Write::Log { hard_state, entries: all, healed } => {
-                // The hard state comes first in a batch: torn behind it, its term is at least the
-                // entries', and what it says is committed must have been written before.
+                // The hard state comes first in a batch, so after a torn write its term is at least
+                // that of the entries. Its commit index must therefore refer to entries written
+                // earlier.
                 if let Some(hard) = hard_state {
                     let held = hard.commit <= self.last();
                     assert!(held, "invariant_commit_is_in_the_log: {hard:?} of {}", self.last());
@@ -198,7 +198,7 @@ impl Disk {
                 }
             }
             Write::Snapshot { snapshot, hard_state } => {
-                // As the log's thread does it, and the power may go between the two.
+                // Same order as the WAL thread. Power may fail between the two steps.
                 if entries > 0 {
                     let held = hard_state.commit <= self.last();
                     assert!(held, "invariant_commit_is_in_the_log: {hard_state:?}");
@@ -248,8 +248,8 @@ impl Disk {
         }
     }
 
-    /// The process was killed or the power went: of what was being written a part is there. True
-    /// when the log's tail is torn, which only happens if it `may`, and will be cut.
+    /// Simulates a kill or power loss, which persists a prefix of the pending writes. Returns true
+    /// if the log's tail is torn and will be truncated, which requires `may`.
     pub(crate) fn crash(&mut self, rng: &mut Rng, may: bool) -> bool {
         let jobs = std::mem::take(&mut self.queue);
         let full = self.full;
@@ -284,11 +284,12 @@ impl Disk {
         self.platter.cut = Some(self.last());
     }
 
-    /// The disk did not keep what it had said was durable: the last `entries`, and with `vote` the
-    /// last change of term and vote.
+    /// Loses acknowledged writes: the last `entries` entries and, if `vote` is set, the last change
+    /// of term and vote.
     pub(crate) fn lose_tail(&mut self, entries: u64, vote: bool) {
         let keep = self.platter.log.len().saturating_sub(usize::try_from(entries).unwrap());
-        // A member that forgets that there are others would lead alone: beyond what a log can tell.
+        // Keep membership entries. A member that forgot its peers would lead alone, which the log
+        // cannot detect.
         let members = |entry: &Entry| matches!(entry.payload, Payload::Members(_));
         let keep = keep.max(self.platter.log.iter().rposition(members).map_or(0, |at| at + 1));
         self.platter.log.truncate(keep);
@@ -299,7 +300,7 @@ impl Disk {
         self.cut();
     }
 
-    /// Whether the tail was cut and is not known to be whole again.
+    /// Whether the tail was truncated and the log is not yet known to be complete again.
     pub(crate) const fn is_cut(&self) -> bool {
         self.platter.cut.is_some()
     }

@@ -1,5 +1,5 @@
-//! What goes wrong in a run: a plan made from the seed alone, so that parts of it can be left out
-//! and the rest stays as it was.
+//! Fault plans. A plan depends only on the seed, so faults can be omitted without changing the
+//! rest.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +10,26 @@ use skep::logic::raft::io::Body;
 use crate::clock::DRIFT_PPM_MAX;
 use crate::net::{Parted, Quality};
 
-/// How often something went wrong.
+/// Occurrences of each kind of fault.
 pub(crate) type Counts = BTreeMap<&'static str, u64>;
 
-/// Adds one.
+/// Adds `by` to the counter `what`.
 pub(crate) fn count(counts: &mut Counts, what: &'static str, by: u64) {
     if by > 0 {
         *counts.entry(what).or_default() += by;
     }
 }
 
-/// Where a machine may die.
+/// A point at which a host may crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FailPoint {
-    /// Just before it is done, or just behind.
+    /// Crash just after the action instead of just before it.
     pub after: bool,
-    /// What.
+    /// Name of the action.
     pub what: &'static str,
 }
 
-/// A machine that will die at a place.
+/// A pending crash at a fail point.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Armed {
     pub point: FailPoint,
@@ -38,7 +38,7 @@ pub(crate) struct Armed {
     pub down: Span,
 }
 
-/// Name of the place where this is sent.
+/// Name of the fail point for sending `body`.
 pub(crate) const fn body_point(body: &Body) -> &'static str {
     match body {
         Body::Vote { .. } => "send vote",
@@ -57,39 +57,39 @@ pub(crate) const fn body_point(body: &Body) -> &'static str {
     }
 }
 
-/// One thing that goes wrong.
+/// An injected fault.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// A machine dies now and is down for a while.
+    /// A host crashes now and stays down for `down`.
     Crash { node: usize, power: bool, down: Span },
-    /// It dies when it gets to a place for the `times`-th time.
+    /// A host crashes when it reaches `point` for the `times`-th time.
     CrashAt { node: usize, point: FailPoint, times: u64, power: bool, down: Span },
-    /// The network parts for a while.
+    /// A temporary network partition.
     Part { parted: Parted, span: Span },
-    /// It parts and heals again and again.
+    /// A partition that repeatedly forms and heals.
     Flap { parted: Parted, period: Span, times: u64 },
-    /// The network is bad for a while.
+    /// Temporarily degraded network quality.
     Weather { quality: Quality, span: Span },
     /// A disk is full for a while.
     Full { node: usize, span: Span },
     /// A disk's fdatasync takes this long for a while.
     Slow { node: usize, fsync: Span, span: Span },
-    /// Nothing ends on a disk for a while.
+    /// A disk completes no writes for a while.
     Stall { node: usize, span: Span },
-    /// The machine dies, and the last entries of its log, acknowledged ones, are gone.
+    /// A host crashes and loses the last acknowledged entries of its log.
     LoseTail { node: usize, entries: u64, vote: bool, down: Span },
-    /// The machine dies and its log cannot be read: it comes back as a new member.
+    /// A host crashes with an unreadable log and rejoins as a new member.
     LoseDisk { node: usize, down: Span },
-    /// A wall clock is set.
+    /// A wall clock jumps.
     WallJump { node: usize, wall: Wall },
-    /// A monotonic clock runs at another rate.
+    /// A monotonic clock changes its rate.
     Drift { node: usize, ppm: i64 },
-    /// A process does not run for a while; what is sent to it waits.
+    /// A process is paused for a while. Messages to it are queued.
     Freeze { node: usize, span: Span },
 }
 
 impl Fault {
-    /// Its name in the counts.
+    /// The key of this fault in `Counts`.
     pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::Crash { power: false, .. } => "kill",
@@ -112,27 +112,27 @@ impl Fault {
     }
 }
 
-/// What a plan may hold.
+/// Parameters for generating a plan.
 #[derive(Clone, Debug)]
 pub(crate) struct Mix {
-    /// Machines that have a disk with a log: these are the first ones.
+    /// Number of hosts with a Raft log. They have the lowest indexes.
     pub managers: usize,
-    /// All machines.
+    /// Total number of hosts.
     pub machines: usize,
-    /// Where machines may die.
+    /// Available fail points.
     pub points: &'static [&'static str],
-    /// Faults happen from here …
+    /// Start of the fault window.
     pub from: Span,
-    /// … to here.
+    /// End of the fault window.
     pub to: Span,
-    /// So many.
+    /// Maximum number of faults.
     pub faults: u64,
 }
 
-/// The plan of a run.
+/// Generates the fault plan for `seed`.
 pub(crate) fn plan(seed: u64, mix: &Mix) -> Vec<(Time, Fault)> {
     let mut rng = Rng::new(seed ^ 0xfa17_5000);
-    // A run has a character: which kinds of faults it has, so that some are met alone.
+    // Each run enables a random subset of fault kinds, so that some are tested in isolation.
     let kinds = rng.next_u64() | rng.next_u64();
     let mut plan = Vec::new();
     for _ in 0..mix.faults {
@@ -187,7 +187,7 @@ fn fault(rng: &mut Rng, kind: u64, mix: &Mix) -> Fault {
         7 => {
             let side = some_of(rng, mix.machines);
             let period = between(rng, 50, 2_000);
-            // No draw, so that earlier seeds stay what they were.
+            // Avoids another random draw, so that existing seeds keep their plans.
             let parted = match period.0 / 1_000 % 4 {
                 0 => Parted::Ring,
                 1 => Parted::OneWay { mute: side },
@@ -214,7 +214,7 @@ fn fault(rng: &mut Rng, kind: u64, mix: &Mix) -> Fault {
         12 => Fault::Freeze { node, span: between(rng, 50, 5_000) },
         13 if rng.one_in(2) => {
             let at = rng.below(1 << 51);
-            // To 1970 in one of four.
+            // One jump in four goes to 1970.
             Fault::WallJump { node, wall: Wall(if at.is_multiple_of(4) { at >> 30 } else { at }) }
         }
         13 => {

@@ -1,10 +1,9 @@
-//! The whole swarm in deterministic simulation: the machines that run in production, with the time,
-//! the network, the disks, the clocks and the containers made up.
+//! Deterministic simulation of a whole swarm. The production state machines run against simulated
+//! time, network, disks, clocks and containers.
 //!
-//! `SEED=n cargo test --test sim NAME` repeats one seed, `SEED_START=a SEEDS=n` runs
-//! n seeds from a, `FAULTS=1,4` leaves only these faults of a seed's plan. The last line says how
-//! many ran, how long they were and what failed. Not here: real disks and real containers
-//! (`tests/it`).
+//! `SEED=n cargo test --test sim NAME` replays one seed, `SEED_START=a SEEDS=n` runs n seeds from
+//! a, and `FAULTS=1,4` keeps only those faults of a seed's plan. The last output line reports the
+//! number of runs, their length and any failures. `tests/it` covers real disks and containers.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,13 +27,13 @@ mod runner;
 mod swarm;
 mod trace;
 
-/// Seeds of a normal run of the consensus machine alone.
+/// Default number of seeds for the Raft-only simulation.
 const RAFT_SEEDS: u64 = 150;
 
-/// Seeds of a normal run of the whole swarm.
+/// Default number of seeds for the swarm simulation.
 const SWARM_SEEDS: u64 = 40;
 
-/// Seeds of a normal run of the swarm with what is rare.
+/// Default number of seeds for each of the rarer swarm scenarios.
 const MORE_SEEDS: u64 = 20;
 
 type Test = (&'static str, fn() -> Result<(), String>);
@@ -59,7 +58,7 @@ const TESTS: &[Test] = &[
     ("raft_alone", || runner::each_seed("raft_alone", RAFT_SEEDS, raft_alone::run)),
 ];
 
-/// Figures: run only when they are named.
+/// Measurements, which run only when requested by name.
 const FIGURES: &[Test] = &[
     ("election_time", raft_alone::election::after_a_leaders_death),
     ("election_none", raft_alone::election::none_in_a_lossy_day),

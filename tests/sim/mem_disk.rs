@@ -1,8 +1,8 @@
-//! The twin of the machine's disk: keeps apart what was written and what was synced, stops at any
-//! call, runs full, and fails to sync. Nothing here sleeps or touches a file.
+//! An in-memory `Disk` that tracks written and synced data separately. It can crash at any call,
+//! run out of space, and fail a sync. It never sleeps or touches a real file.
 //!
-//! After a crash [`MemDisk::survivor`] makes the disk that a restart finds: of what was not synced,
-//! any part may be there, sector by sector, as a real disk may do it.
+//! After a crash, [`MemDisk::survivor`] creates the disk that a restart would find. As on a real
+//! disk, any subset of the unsynced sectors may survive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,26 +13,24 @@ use std::rc::Rc;
 use skep::base::rng::Rng;
 use skep::host::disk::Disk;
 
-/// The unit that a disk writes whole.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
-/// What a crash leaves of what was not synced.
+/// Which unsynced data survives a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leaves {
-    /// Nothing.
     Nothing,
-    /// Everything.
     All,
-    /// Any sectors and any first part of the changed names.
+    /// A random subset of the sectors and a random prefix of the directory changes.
     Some,
 }
 
-/// What goes wrong at one call.
+/// A fault injected into one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// No space left; a write leaves a part behind.
+    /// No space left. A write is applied partially.
     Full,
-    /// The disk does not keep what was written. The next sync says that all is well.
+    /// The disk loses the written data, and the next sync reports success.
     Broken,
 }
 
@@ -40,7 +38,7 @@ pub(crate) enum Fault {
 struct Inode {
     now: Vec<u8>,
     durable: Vec<u8>,
-    /// A sync failed: the kernel believes that the pages are clean.
+    /// A sync failed and the kernel marked the pages clean.
     believed_clean: bool,
 }
 
@@ -62,7 +60,7 @@ struct State {
     rng: Rng,
 }
 
-/// A disk in memory; clones are the same disk.
+/// An in-memory disk. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct MemDisk(Rc<RefCell<State>>);
 
@@ -96,7 +94,7 @@ impl MemDisk {
         Self::with_names(names, files.values().map(inode).collect(), seed)
     }
 
-    /// Every file as it reads.
+    /// The current contents of every file.
     pub(crate) fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let state = self.0.borrow();
         let read =
@@ -104,7 +102,7 @@ impl MemDisk {
         state.names.iter().map(read).collect()
     }
 
-    /// Calls so far that change something.
+    /// Number of mutating calls so far.
     pub(crate) fn calls(&self) -> u64 {
         self.0.borrow().calls
     }
@@ -114,7 +112,7 @@ impl MemDisk {
         self.0.borrow_mut().crash_at = Some(call);
     }
 
-    /// Only the process stopped: the kernel goes on with all that it holds.
+    /// Resumes after a process crash, in which the kernel keeps its page cache.
     pub(crate) fn go_on(&self) {
         self.0.borrow_mut().crash_at = None;
     }
@@ -124,7 +122,7 @@ impl MemDisk {
         self.0.borrow_mut().faults.insert(call, fault);
     }
 
-    /// What a restart after a crash finds.
+    /// Returns the disk as a restart after a crash would find it.
     pub(crate) fn survivor(&self, leaves: Leaves, seed: u64) -> Self {
         let state = self.0.borrow();
         let mut rng = Rng::new(seed);
@@ -149,7 +147,7 @@ impl MemDisk {
         Self::with_names(names, inodes, seed)
     }
 
-    /// Counts a call that changes something; an error if the disk stopped before it.
+    /// Counts a mutating call. Fails if the disk has already crashed.
     fn call(&self) -> io::Result<Option<Fault>> {
         let state = &mut *self.0.borrow_mut();
         let call = state.calls;
@@ -166,7 +164,7 @@ impl MemDisk {
     }
 }
 
-/// One file after a crash.
+/// Returns the state of one file after a crash.
 fn leftover(inode: &Inode, leaves: Leaves, rng: &mut Rng) -> Inode {
     let bytes = match leaves {
         Leaves::Nothing => inode.durable.clone(),
@@ -279,7 +277,8 @@ impl Disk for MemDisk {
         let state = &mut *self.0.borrow_mut();
         state.names.remove(from);
         state.names.insert(to.to_owned(), inode);
-        // Between the two a crash leaves both names, which is worse than what a journal does.
+        // A crash between these two changes leaves both names, which is worse than a journaling
+        // file system.
         state.changes.push(NameChange::Set(to.to_owned(), inode));
         state.changes.push(NameChange::Gone(from.to_owned()));
         Ok(())

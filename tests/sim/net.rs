@@ -1,21 +1,21 @@
-//! The network between the machines: it loses, doubles, reorders and delays, and it parts.
+//! The simulated network, with message loss, duplication, reordering, delay and partitions.
 //!
-//! A partition is a set of directed pairs that do not hear each other; several may hold at once.
+//! A partition is a set of blocked directed links. Several can be active at once.
 
 use skep::base::rng::Rng;
 use skep::base::time::Span;
 
-/// Most machines of a run.
+/// Maximum number of hosts in a run.
 pub(crate) const MACHINES_MAX: usize = 32;
 
-/// How the network is parted. Sets of machines are bit masks.
+/// The shape of a partition. Sets of hosts are bit masks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Parted {
-    /// Those in the set and those outside do not hear each other.
+    /// Blocks both directions between the set and the other hosts.
     Halves { side: u32 },
-    /// Those in the set are not heard by the others, but hear them.
+    /// Hosts in the set can receive from the others but cannot send to them.
     OneWay { mute: u32 },
-    /// Everybody hears two neighbours only.
+    /// Each host reaches only its two neighbours.
     Ring,
 }
 
@@ -33,18 +33,18 @@ impl Parted {
     }
 }
 
-/// What becomes of a message.
+/// Delay and fault rates for messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Quality {
-    /// Shortest way.
+    /// Minimum one-way delay.
     pub delay_min: Span,
-    /// What chance adds to it, evenly from nothing to this.
+    /// Upper bound of the additional, uniformly distributed delay.
     pub delay_more: Span,
-    /// Lost, of 1,000.
+    /// Messages lost, per 1,000.
     pub loss: u64,
-    /// Delivered twice, of 1,000.
+    /// Messages duplicated, per 1,000.
     pub twice: u64,
-    /// Held up for a long while, of 1,000.
+    /// Messages with a long delay, per 1,000.
     pub late: u64,
 }
 
@@ -52,17 +52,16 @@ pub(crate) struct Quality {
 pub(crate) const LAN: Quality =
     Quality { delay_min: Span::from_millis(1), delay_more: Span(200), loss: 0, twice: 0, late: 0 };
 
-/// Longest that a late message is held up.
+/// Maximum extra delay of a late message.
 const LATE_MAX: Span = Span::from_secs(3);
 
-/// The network.
 pub(crate) struct Net {
     machines: usize,
     pub quality: Quality,
     parted: Vec<(u64, Parted)>,
-    /// For each sender, who does not hear it.
+    /// For each sender, the mask of hosts it cannot reach.
     cut: [u32; MACHINES_MAX],
-    /// Messages that were lost, doubled or late.
+    /// Counts of lost, duplicated and late messages.
     pub lost: u64,
     pub doubled: u64,
     pub late: u64,
@@ -75,7 +74,7 @@ impl Net {
         Self { machines, quality, parted: Vec::new(), cut, lost: 0, doubled: 0, late: 0 }
     }
 
-    /// Adds a partition under a number of its own.
+    /// Adds a partition identified by `number`.
     pub(crate) fn part(&mut self, number: u64, parted: Parted) {
         self.parted.push((number, parted));
         self.again();
@@ -101,17 +100,17 @@ impl Net {
         }
     }
 
-    /// Whether `to` hears `from`.
+    /// Whether messages from `from` can reach `to`.
     pub(crate) const fn hears(&self, from: usize, to: usize) -> bool {
         self.cut[from] >> to & 1 == 0
     }
 
-    /// A way's time.
+    /// Draws a one-way delay.
     pub(crate) fn delay(&self, rng: &mut Rng) -> Span {
         self.quality.delay_min + Span(rng.below(self.quality.delay_more.0 + 1))
     }
 
-    /// After which spans a message arrives: none, one or two. A machine hears itself at once.
+    /// Returns the delays of the zero, one or two copies of a message that arrive.
     pub(crate) fn deliver(&mut self, rng: &mut Rng, from: usize, to: usize) -> [Option<Span>; 2] {
         if !self.hears(from, to) {
             return [None, None];

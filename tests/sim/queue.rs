@@ -1,4 +1,4 @@
-//! What happens when: events in the order of their time, and of their making at one time.
+//! The simulation's event queue, ordered by time and then by insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -28,7 +28,7 @@ impl<E> Ord for Queued<E> {
     }
 }
 
-/// Events that are to come.
+/// Pending events.
 pub(crate) struct Queue<E> {
     heap: BinaryHeap<Reverse<Queued<E>>>,
     order: u64,
@@ -52,7 +52,7 @@ impl<E> Queue<E> {
         self.heap.pop().map(|Reverse(queued)| (queued.at, queued.event))
     }
 
-    /// Takes out all that `which` says yes to, in their order.
+    /// Removes and returns all events that match `which`, in order.
     pub(crate) fn take(&mut self, which: impl Fn(&E) -> bool) -> Vec<(Time, E)> {
         let mut all = std::mem::take(&mut self.heap).into_sorted_vec();
         // Sorted by `Reverse`: the last one comes first.

@@ -1,4 +1,4 @@
-//! Runs seeds, says what they did, and makes a failing one small.
+//! Runs seeds, reports the results and shrinks failing runs.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -12,31 +12,31 @@ use skep::base::time::Span;
 use crate::faults::{Counts, count};
 use crate::trace;
 
-/// Most runs that are spent on making one failing seed small.
+/// Maximum number of runs spent on shrinking one failing seed.
 const SHRINK_RUNS_MAX: usize = 120;
 
-/// Failing seeds that are looked at; behind them a run ends. `FAILURES` says otherwise.
+/// A test stops after this many failing seeds. `FAILURES` overrides it.
 const FAILURES_MAX: u64 = 5;
 
-/// Lines of a trace that are printed.
+/// Number of trace lines to print.
 const TRACE_LINES: usize = 150;
 
-/// What a run is told.
+/// Input of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub seed: u64,
-    /// Which faults of the plan happen, by number; `None`: all.
+    /// Indexes of the planned faults to inject. `None` means all.
     pub faults: Option<BTreeSet<usize>>,
 }
 
 impl Options {
-    /// Whether the fault of this number happens.
+    /// Whether the fault with this index is injected.
     pub(crate) fn has(&self, fault: usize) -> bool {
         self.faults.as_ref().is_none_or(|faults| faults.contains(&fault))
     }
 }
 
-/// What a run was.
+/// Statistics of a finished run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ran {
     pub span: Span,
@@ -44,18 +44,18 @@ pub(crate) struct Ran {
 }
 
 thread_local! {
-    /// Why the run of this thread failed.
+    /// Panic message of this thread's run.
     static PANICKED: RefCell<Option<String>> = const { RefCell::new(None) };
-    /// Faults that its plan holds.
+    /// Number of faults in the plan of this thread's run.
     static PLANNED: RefCell<usize> = const { RefCell::new(0) };
 }
 
-/// A world says how long its plan is, for the shrinking.
+/// Records the length of the fault plan, for shrinking.
 pub(crate) fn planned(faults: usize) {
     PLANNED.set(faults);
 }
 
-/// Panics of simulated runs are kept instead of printed.
+/// Installs a panic hook that stores the message instead of printing it.
 pub(crate) fn catch_panics() {
     std::panic::set_hook(Box::new(|info| {
         let text = info.payload_as_str().unwrap_or("(no text)");
@@ -64,7 +64,7 @@ pub(crate) fn catch_panics() {
     }));
 }
 
-/// Runs one seed; the reason when it fails.
+/// Runs one seed. Returns the panic message on failure.
 pub(crate) fn attempt(run: fn(&Options) -> Ran, options: &Options) -> Result<Ran, String> {
     PANICKED.take();
     std::panic::catch_unwind(AssertUnwindSafe(|| run(options)))
@@ -75,17 +75,17 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
-/// A line that reaches the terminal, whatever captures the output.
+/// Prints a line to stderr, bypassing output capture.
 pub(crate) fn say(text: &str) {
     writeln!(std::io::stderr(), "{text}").expect("standard error");
 }
 
-/// What an invariant's text begins with: two failures with the same are the same failure.
+/// The invariant name at the start of a message. Failures with the same name count as the same.
 fn kind(reason: &str) -> &str {
     reason.split(':').next().unwrap_or("")
 }
 
-/// The seeds that failed once, of this test: `TEST SEED REASON`, a line each.
+/// Regression seeds for `test`. Each line of the file is `TEST SEED REASON`.
 fn regressions(test: &str) -> Vec<u64> {
     let text = include_str!("../data/sim/seeds.txt");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -104,7 +104,7 @@ fn seeds(test: &str, usual: u64) -> Vec<u64> {
     seeds
 }
 
-/// Runs every seed of a test on all cores; fails when one does.
+/// Runs all seeds of a test on all cores. Fails if any seed fails.
 pub(crate) fn each_seed(test: &str, usual: u64, run: fn(&Options) -> Ran) -> Result<(), String> {
     let seeds = seeds(test, usual);
     let faults = std::env::var("FAULTS").ok().map(|text| {
@@ -114,7 +114,7 @@ pub(crate) fn each_seed(test: &str, usual: u64, run: fn(&Options) -> Ran) -> Res
     let next = AtomicU64::new(0);
     let total = Mutex::new((Ran::default(), 0u64, Vec::new()));
     let failures_max = usize::try_from(number("FAILURES").unwrap_or(FAILURES_MAX)).unwrap();
-    // A run that looks for one failure ends with it.
+    // `STOP_AT` stops the test at the first failure with a matching message.
     let stop_at = std::env::var("STOP_AT").ok();
     let sought = |reason: &str| {
         stop_at.as_ref().is_some_and(|words| words.split('|').any(|word| reason.contains(word)))
@@ -166,10 +166,10 @@ pub(crate) fn each_seed(test: &str, usual: u64, run: fn(&Options) -> Ran) -> Res
     if failed.is_empty() { Ok(()) } else { Err(format!("{} seeds failed", failed.len())) }
 }
 
-/// What all tests of this process ran.
+/// Totals over all tests in this process.
 static ALL: Mutex<(u64, Ran)> = Mutex::new((0, Ran { span: Span::ZERO, counts: Counts::new() }));
 
-/// The last line of a run: what it was, and the tests that failed.
+/// Prints the final line, with the totals and the failed tests.
 pub(crate) fn say_all(failed: &[&str]) {
     let (seeds, ran) = &*ALL.lock().unwrap();
     let failed = if failed.is_empty() { "nothing".to_owned() } else { failed.join(", ") };
@@ -183,7 +183,7 @@ fn summary(seeds: u64, ran: &Ran) -> String {
     format!("{seeds} seeds, {hours:.1} simulated hours; faults: {}", counts.join(", "))
 }
 
-/// Leaves out every fault that is not needed, and prints how to repeat what is left.
+/// Shrinks a failure by dropping unneeded faults, and prints how to reproduce it.
 pub(crate) fn explain(test: &str, run: fn(&Options) -> Ran, options: &Options, reason: &str) {
     say(&format!("{test}: seed {} FAILED: {reason}", options.seed));
     let mut small = options.clone();
@@ -228,13 +228,13 @@ pub(crate) fn explain(test: &str, run: fn(&Options) -> Ran, options: &Options, r
     say(&format!("repeat with: SEED={} {faults}cargo test --test sim {test}", options.seed));
 }
 
-/// Runs a test of any kind; its reason when it panics.
+/// Runs one test and converts a panic into an error.
 pub(crate) fn one(test: fn() -> Result<(), String>) -> Result<(), String> {
     PANICKED.take();
     std::panic::catch_unwind(test).unwrap_or_else(|_panic| Err(PANICKED.take().unwrap_or_default()))
 }
 
-/// The same seed gives the same run, to the last event.
+/// Checks that running a seed twice produces identical traces.
 pub(crate) fn same_seed_same_run(test: &str, run: fn(&Options) -> Ran) -> Result<(), String> {
     for seed in 1_000..1_004 {
         let options = Options { seed, faults: None };

@@ -1,4 +1,5 @@
-//! What happened last, a line for each event; only kept when a run is repeated to be looked at.
+//! A trace of the most recent events, one line each. Recorded only when a run is replayed for
+//! inspection.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -6,7 +7,7 @@ use std::collections::VecDeque;
 use skep::base::time::Time;
 use skep::logic::raft::io::Body;
 
-/// Lines that are kept, if `TRACE_LINES` does not ask for more: the last ones.
+/// Number of most recent lines kept, unless `TRACE_LINES` asks for more.
 const LINES_MAX: usize = 20_000;
 
 thread_local! {
@@ -26,7 +27,7 @@ pub(crate) fn start() {
     LINES.set(Some(VecDeque::new()));
 }
 
-/// The lines, oldest first.
+/// Stops tracing and returns the lines, oldest first.
 pub(crate) fn stop() -> Vec<String> {
     LINES.take().map(Vec::from).unwrap_or_default()
 }
@@ -42,13 +43,13 @@ pub(crate) fn line(at: Time, text: &str) {
     });
 }
 
-/// What is said all the time and tells little: left out, unless `TRACE_ALL` is set.
+/// Whether to omit this message as noise. `TRACE_ALL` includes heartbeats.
 pub(crate) fn is_quiet(body: &Body) -> bool {
     matches!(body, Body::Heartbeat { .. } | Body::HeartbeatReply { .. })
         && std::env::var_os("TRACE_ALL").is_none()
 }
 
-/// Notes a line when the run is traced; costs nothing otherwise.
+/// Records a line if tracing is on. Otherwise the arguments are not evaluated.
 macro_rules! trace {
     ($at:expr, $($text:tt)*) => {
         if $crate::trace::is_on() {

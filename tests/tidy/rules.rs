@@ -1,4 +1,4 @@
-//! Each rule against small trees that break it, and against one that does not.
+//! Tests each rule against small trees that violate it and one that does not.
 
 use super::{RULES, Tree};
 
@@ -11,7 +11,7 @@ fn check(rule: &str, files: &[(&str, &str)], want: &[&str]) {
 }
 
 #[test]
-fn every_rule_is_silent_on_a_tidy_tree() {
+fn every_rule_passes_on_a_tidy_tree() {
     for (name, _) in RULES {
         let files = [
             ("Cargo.lock", LOCK),

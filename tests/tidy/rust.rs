@@ -1,6 +1,6 @@
-//! Just enough of Rust's grammar to look for names: comments, literals, paths, derived items.
+//! A minimal Rust scanner for finding names. Handles comments, literals, paths and derives.
 
-/// The text with comments and literals blanked out, every line where it was.
+/// Blanks out comments and literals while preserving line numbers.
 pub(crate) fn code_of(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -78,7 +78,7 @@ fn raw_or_byte_string(text: &str) -> Option<usize> {
     Some(text[body..].find(&end).map_or(text.len(), |at| body + at + end.len()))
 }
 
-/// The length of a literal of one character; `None` for a lifetime.
+/// The length of a character literal, or `None` for a lifetime.
 fn char_literal(text: &str) -> Option<usize> {
     let inner = &text[1..];
     if inner.starts_with('\\') {
@@ -89,7 +89,7 @@ fn char_literal(text: &str) -> Option<usize> {
     inner[c.len_utf8()..].starts_with('\'').then(|| c.len_utf8() + 2)
 }
 
-/// Every word with its line.
+/// Returns every word with its line number.
 pub(crate) fn words(text: &str) -> Vec<(usize, &str)> {
     let lines = text.lines().enumerate();
     lines
@@ -99,7 +99,7 @@ pub(crate) fn words(text: &str) -> Vec<(usize, &str)> {
         .collect()
 }
 
-/// The paths that follow `root::`, groups in braces taken apart; each with its line.
+/// Returns the paths that follow `root::` with their line numbers, expanding brace groups.
 pub(crate) fn names_after(code: &str, root: &str) -> Vec<(usize, String)> {
     let mut names = Vec::new();
     let needle = format!("{root}::");
@@ -118,7 +118,7 @@ pub(crate) fn names_after(code: &str, root: &str) -> Vec<(usize, String)> {
     names
 }
 
-/// Takes one use tree off `text` and returns its length.
+/// Parses one use tree at the start of `text` and returns its length.
 fn use_tree(text: &str, prefix: &str, out: &mut Vec<String>) -> usize {
     let mut at = text.len() - text.trim_start().len();
     let mut path = prefix.to_owned();
@@ -180,18 +180,18 @@ pub(crate) fn items_deriving<'a>(code: &'a str, what: &str) -> Vec<(usize, &'a s
 }
 
 #[test]
-fn comments_and_literals_are_no_code() {
+fn comments_and_literals_are_stripped() {
     let text = r##"a /* b /* c */ d */ e // f
 "g \" h" 'i' '\'' 'j r#"k " l"# b"m" b'n' o"##;
     let code = code_of(text);
     let kept: Vec<&str> = words(&code).into_iter().map(|(_, word)| word).collect();
-    // What follows the quote of a lifetime stays; of a byte literal only its `b`.
+    // A lifetime's name is kept. Of a byte literal, only the `b` is kept.
     assert_eq!(kept, ["a", "e", "j", "b", "o"]);
     assert_eq!(code.lines().count(), text.lines().count());
 }
 
 #[test]
-fn use_trees_are_taken_apart() {
+fn use_trees_are_expanded() {
     let code =
         "use crate::{model::{a, b::c}, host};\nlet x = crate::logic::y(); mycrate::z; a::crate::q";
     let names: Vec<_> = names_after(code, "crate").into_iter().collect();

@@ -1,4 +1,4 @@
-//! What must hold of the consensus machine after every event.
+//! Raft invariants, checked after every event.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,15 @@ use skep::logic::raft::io::{Body, Entry, MESSAGE_BYTES_MAX, Members, Message, Pa
 
 use crate::disk::Disk;
 
-/// What a member told beside its entries, in a message: a generous allowance.
+/// A generous allowance for a message's size excluding its entries.
 const HEAD_BYTES: usize = 16 << 10;
 
-/// What a member has applied.
+/// A member's applied state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct App {
     pub index: u64,
     pub term: u64,
-    /// Of all that was applied, in order.
+    /// Hash of all applied entries, in order.
     pub hash: u64,
     pub members: Members,
     /// Entries since the last snapshot.
@@ -40,7 +40,7 @@ fn hash_of(before: u64, entry: &Entry) -> u64 {
 }
 
 impl App {
-    /// Takes the next committed entry in.
+    /// Applies the next committed entry.
     fn apply(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.index + 1, "invariant_committed_in_order: {entry:?}");
         assert!(entry.term >= self.term, "invariant_committed_in_order: terms: {entry:?}");
@@ -71,18 +71,18 @@ impl App {
     }
 }
 
-/// What is known of all members together.
+/// Cluster-wide history against which the invariants are checked.
 #[derive(Default)]
 pub(crate) struct Check {
     leaders: BTreeMap<u64, NodeId>,
-    /// The committed state behind each index: term, hash, members.
+    /// Term and state hash after each committed index.
     committed: Vec<(u64, u64)>,
     members: BTreeMap<u64, Members>,
-    /// Every entry that was ever to be written: by term and index.
+    /// Hash of every entry ever submitted for writing, by term and index.
     entries: BTreeMap<(u64, u64), u64>,
-    /// Acknowledged to a client: index and term.
+    /// Highest index acknowledged to a client.
     pub acknowledged: u64,
-    /// A disk lost what it had acknowledged, so that counting copies proves nothing.
+    /// A disk lost acknowledged writes, so replica counts prove nothing.
     pub lost: bool,
 }
 
@@ -91,7 +91,7 @@ impl Check {
         self.committed.len() as u64
     }
 
-    /// A run begins with this state on every disk.
+    /// Records the initial state of every disk.
     pub(crate) fn begin(&mut self, app: &App) {
         self.note(app);
     }
@@ -117,7 +117,7 @@ impl Check {
         }
     }
 
-    /// A member says that these are committed.
+    /// Checks entries that a member reports as committed.
     pub(crate) fn invariant_committed_entries_never_change(
         &mut self,
         app: &mut App,
@@ -129,7 +129,7 @@ impl Check {
         }
     }
 
-    /// A member says that this snapshot is what was committed.
+    /// Checks a restored snapshot against the committed history.
     pub(crate) fn invariant_snapshots_hold_what_was_committed(&mut self, app: &App) {
         assert!(app.index <= self.committed_index(), "invariant_snapshots: {app:?}");
         self.note(app);
@@ -137,7 +137,7 @@ impl Check {
         assert_eq!(members, Some(&app.members), "invariant_snapshots_hold_the_members: {app:?}");
     }
 
-    /// An entry is committed by its leader only when a majority has it on disk.
+    /// A leader commits an entry only when a quorum has persisted it.
     pub(crate) fn invariant_committed_is_on_a_majority<'a>(
         &self,
         entries: &[Entry],
@@ -153,15 +153,15 @@ impl Check {
         assert!(enough, "invariant_committed_is_on_a_majority: {copies} copies of {last:?}");
     }
 
-    /// What a leader is the first to commit ends with an entry of its own term: older ones are
-    /// committed by it, never by counting copies (paper 5.4.2, figure 8).
+    /// Newly committed entries end with one from the leader's own term. Older entries are committed
+    /// indirectly, never by counting replicas (paper 5.4.2, figure 8).
     pub(crate) fn invariant_only_the_own_term_is_counted(&self, entries: &[Entry], term: u64) {
         if let Some(last) = entries.last().filter(|last| last.index > self.committed_index()) {
             assert_eq!(last.term, term, "invariant_only_the_own_term_is_counted: {last:?}");
         }
     }
 
-    /// A member leads.
+    /// Records that `id` is the leader of `term`.
     pub(crate) fn invariant_one_leader_per_term(&mut self, term: u64, id: NodeId) {
         let other = *self.leaders.entry(term).or_insert(id);
         assert_eq!(other, id, "invariant_one_leader_per_term: term {term}");
@@ -187,7 +187,7 @@ impl Check {
         }
     }
 
-    /// A read sees all that was acknowledged before it was asked for.
+    /// A read sees every write acknowledged before the read was requested.
     pub(crate) fn invariant_reads_see_what_was_acknowledged(index: u64, floor: u64) {
         assert!(index >= floor, "invariant_reads_see_what_was_acknowledged: {index} of {floor}");
     }
@@ -203,8 +203,8 @@ fn invariant_members_change_one_at_a_time(old: &Members, new: &Members) {
     assert!(changed <= 1, "invariant_members_change_one_at_a_time: {old:?} {new:?}");
 }
 
-/// What needs a durable write is not said before (paper 5: "updated on stable storage before
-/// responding").
+/// No response is sent before the write it depends on is durable (paper 5: "updated on stable
+/// storage before responding").
 pub(crate) fn invariant_nothing_is_said_before_it_is_durable(
     to: NodeId,
     message: &Message,
@@ -234,7 +234,7 @@ pub(crate) fn invariant_nothing_is_said_before_it_is_durable(
     }
 }
 
-/// One message is never larger than its limit, but for one entry that travels alone.
+/// No message exceeds the size limit, unless it carries a single entry.
 pub(crate) fn invariant_messages_are_bounded(message: &Message) {
     let bytes = match &message.body {
         Body::Append { entries, .. } if entries.len() > 1 => entries

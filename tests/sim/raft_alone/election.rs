@@ -1,4 +1,4 @@
-//! How long elections take, and when there are none: figures, run by `tests/bench/election.sh`.
+//! Measures election latency and spurious elections. Run by `tests/bench/election.sh`.
 
 use skep::base::rng::Rng;
 use skep::base::time::Span;
@@ -7,10 +7,9 @@ use super::World;
 use crate::net::{LAN, Quality};
 use crate::runner::say;
 
-/// Leaders that die, for each speed of the disk.
+/// Number of leader crashes per disk speed.
 const SEEDS: u64 = 1_000;
 
-/// A day.
 const HOURS: u64 = 24;
 
 impl World {
@@ -18,7 +17,7 @@ impl World {
         self.counts.get("elections").copied().unwrap_or(0)
     }
 
-    /// Runs until somebody leads and has committed something.
+    /// Runs until a leader has committed a proposal.
     fn until_led(&mut self) -> usize {
         for _ in 0..1_000 {
             self.until(self.now + Span::from_millis(100));
@@ -30,7 +29,7 @@ impl World {
     }
 }
 
-/// From the leader's death to the next accepted write.
+/// Measures the time from a leader crash to the next accepted write.
 fn failover(seed: u64, fsync: Span) -> Span {
     let mut world = World::bare(seed, 3, LAN, fsync);
     let leader = world.until_led();
@@ -52,7 +51,7 @@ fn failover(seed: u64, fsync: Span) -> Span {
     world.now.since(died)
 }
 
-/// Milliseconds at p50, p99 and the most.
+/// Reports the p50, p99 and maximum failover time in milliseconds.
 pub(crate) fn after_a_leaders_death() -> Result<(), String> {
     for (name, fsync) in
         [("0.3", Span(300)), ("20", Span::from_millis(20)), ("60", Span::from_millis(60))]
@@ -73,7 +72,7 @@ pub(crate) fn after_a_leaders_death() -> Result<(), String> {
     Ok(())
 }
 
-/// A day with 5 % loss and 50 ± 30 ms of delay elects nobody.
+/// A day with 5% loss and 50 ± 30 ms of delay causes no election.
 pub(crate) fn none_in_a_lossy_day() -> Result<(), String> {
     let quality = Quality {
         delay_min: Span::from_millis(20),
@@ -92,7 +91,7 @@ pub(crate) fn none_in_a_lossy_day() -> Result<(), String> {
     if more == 0 { Ok(()) } else { Err(format!("{more} elections")) }
 }
 
-/// A follower's disk stands still for 5 s: no election. The leader's: one, by handing over.
+/// A 5 s disk stall causes no election on a follower, and one leadership transfer on the leader.
 pub(crate) fn a_stalled_disk_hands_over_once() -> Result<(), String> {
     let mut wrong = 0;
     for seed in 0..100 {

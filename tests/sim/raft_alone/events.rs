@@ -1,4 +1,4 @@
-//! What happens to the members: messages, faults, deaths and returns.
+//! Event handling for the Raft-only simulation: messages, faults, crashes and restarts.
 
 use skep::base::id::NodeId;
 use skep::base::time::{Span, Time};
@@ -16,7 +16,7 @@ use crate::trace::{self, trace};
 /// Applied entries after which a member saves a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 50;
 
-/// All of a write in a line.
+/// Formats a write as one trace line.
 pub(super) fn shown(write: &Write) -> String {
     match write {
         Write::Log { hard_state, entries, .. } => {
@@ -134,7 +134,7 @@ impl World {
         {
             let disks = |id| self.disk_of(id);
             self.check.invariant_committed_is_on_a_majority(entries, raft.members(), disks);
-            // Who is alone has nobody to disagree with.
+            // A sole voter cannot conflict with another member.
             if raft.members().voters.len() > 1 {
                 self.check.invariant_only_the_own_term_is_counted(entries, raft.term());
             }
@@ -172,7 +172,7 @@ impl World {
         self.done(node, out);
     }
 
-    /// Whether a member dies at this place; if so it is dead.
+    /// Crashes the member if this fail point is armed and due. Returns true if it is down.
     pub(super) fn dies(&mut self, node: usize, what: &'static str, after: bool) -> bool {
         let Some(armed) = &mut self.nodes[node].armed else {
             return self.nodes[node].raft.is_none();
@@ -195,8 +195,8 @@ impl World {
         if self.nodes[node].raft.is_none() {
             return;
         }
-        // One torn tail at a time, and only where the others are a majority: whoever is in doubt does
-        // not vote.
+        // Allow one torn tail at a time, and only if the others form a quorum: a member with a
+        // possibly truncated log does not vote.
         let may_tear = !self.check.lost
             && self.nodes.iter().all(|other| {
                 let voters = other.raft.as_ref().map(|raft| raft.members().voters.len());
@@ -265,7 +265,7 @@ impl World {
         }
     }
 
-    /// A disk loses what it acknowledged: only one at a time, and only where the others can go on.
+    /// Loses acknowledged writes, on one disk at a time and only if the others keep a quorum.
     fn lose(&mut self, node: usize, down: Span, tail: Option<(u64, bool)>) {
         if !self.can_lose() {
             return;
@@ -279,8 +279,8 @@ impl World {
         }
     }
 
-    /// Whether everybody is up, undamaged, and knows of nobody without a vote: then a majority is
-    /// left without this one, whatever is not committed yet.
+    /// Whether every member is up, undamaged and sees all members as voters. Then a quorum survives
+    /// the loss of one disk, regardless of uncommitted changes.
     fn can_lose(&self) -> bool {
         let knows_all = |members: &Members| {
             members.learners.is_empty()
@@ -317,7 +317,7 @@ impl World {
         count(&mut self.counts, "late messages", late);
     }
 
-    /// One leader, everybody has applied what it has, and all are voters.
+    /// Whether there is one leader, every member has applied its whole log, and all are voters.
     pub(super) fn is_settled(&self) -> bool {
         let mut leaders = self.nodes.iter().filter(|node| node.leads);
         let (Some(leader), None) = (leaders.next(), leaders.next()) else { return false };
@@ -336,7 +336,7 @@ impl World {
             })
     }
 
-    /// Nothing is written while nothing changes, nobody is elected, a sole member has no deadline.
+    /// An idle cluster writes nothing and holds no election, and a sole member sets no timer.
     pub(super) fn invariant_idle_is_silent(&mut self) {
         self.until(self.now + Span::from_secs(2));
         let writes = |world: &Self| world.nodes.iter().map(|node| node.disk.writes).sum::<u64>();
@@ -372,7 +372,7 @@ impl World {
     }
 }
 
-/// A message in a line.
+/// Formats a message as one trace line.
 fn brief(message: &Message) -> String {
     let term = message.term;
     match &message.body {

@@ -1,4 +1,4 @@
-//! The consensus machine alone: 1 to 7 members, a client and an operator, under all faults.
+//! Simulates Raft in isolation, with 1 to 7 members, a client, an operator and all fault kinds.
 
 mod check;
 pub(crate) mod election;
@@ -21,13 +21,13 @@ use crate::queue::Queue;
 use crate::runner::{self, Options, Ran};
 use crate::trace::trace;
 
-/// Faults happen for so long.
+/// Duration of the fault phase.
 const FAULTS_FOR: Span = Span::from_secs(60);
 
-/// Faults have stopped, and within this time all members are of one mind.
+/// Time limit for all members to converge after faults stop.
 const HEAL: Span = Span::from_secs(60);
 
-/// Most events of one run.
+/// Maximum number of events in one run.
 const EVENTS_MAX: u64 = 3_000_000;
 
 enum What {
@@ -37,9 +37,9 @@ enum What {
 }
 
 enum Event {
-    /// For one process of one machine.
+    /// Addressed to one process incarnation on one host.
     Node(usize, u64, What),
-    /// For whatever process runs under this identity.
+    /// Addressed to whichever process runs with this node id.
     Deliver(usize, NodeId, What),
     Up(usize),
     Fault(usize),
@@ -65,16 +65,16 @@ pub(crate) struct World {
     plan: Vec<(Time, Fault)>,
     counts: Counts,
     faults: bool,
-    /// The client is done: nothing is to happen any more.
+    /// The client has stopped, so the cluster must go idle.
     quiet: bool,
-    /// Members are replaced and changed.
+    /// Whether the operator changes the membership.
     operates: bool,
     parts: u64,
     requests: u128,
     proposals: u64,
 }
 
-/// One run.
+/// Runs one seed.
 pub(crate) fn run(options: &Options) -> Ran {
     let mut world = World::new(options);
     world.run();
@@ -105,7 +105,7 @@ impl World {
         world
     }
 
-    /// Members that were there from the start, and nothing goes wrong.
+    /// Creates a fault-free cluster with fixed membership.
     fn bare(seed: u64, members: usize, calm: Quality, fsync: Span) -> Self {
         let options = Options { seed, faults: None };
         let mut world = Self::made(options, Rng::new(seed), members, calm, fsync, Vec::new());
@@ -144,8 +144,8 @@ impl World {
         }
     }
 
-    /// Either all members are there from the start, or the first one makes the cluster and the
-    /// others join.
+    /// Starts with all members as voters if `together` is set. Otherwise the first member
+    /// bootstraps the cluster and the others join.
     fn begin(&mut self, together: bool) {
         if self.nodes.len() > 1 && together {
             let voters = self.nodes.iter().map(|node| node.id).collect();
@@ -207,7 +207,7 @@ impl World {
         self.now = self.now.max(end);
     }
 
-    /// Steps a member's machine and does what it wants.
+    /// Steps a member's state machine and executes its outputs.
     fn tell(&mut self, node: usize, input: Input) {
         let mut out = Vec::new();
         let now = self.now;

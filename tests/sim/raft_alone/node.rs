@@ -1,4 +1,4 @@
-//! One member: the machine, its disk and clock, and what was applied.
+//! A simulated Raft member: its state machine, disk, clock and applied state.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::faults::{Armed, body_point};
 
-/// Where a member may die: before and behind each.
+/// Fail points. A member may crash before or after each.
 pub(crate) const POINTS: &[&str] = &[
     "persist log",
     "persist vote",
@@ -40,7 +40,7 @@ pub(crate) const POINTS: &[&str] = &[
     "change members",
 ];
 
-/// Name of the place where this is done.
+/// Name of the fail point for `output`.
 pub(crate) const fn point_of(output: &Output) -> &'static str {
     match output {
         Output::Persist { write: Write::Log { entries, .. }, .. } if entries.is_empty() => {
@@ -60,28 +60,27 @@ pub(crate) const fn point_of(output: &Output) -> &'static str {
     }
 }
 
-/// One member.
 pub(crate) struct Node {
     pub id: NodeId,
     pub raft: Option<Raft>,
     pub disk: Disk,
     pub clock: Clock,
-    /// Number of the process: what is meant for another one is dropped.
+    /// Process incarnation. Events for other incarnations are dropped.
     pub life: u64,
-    /// Nothing runs before this time.
+    /// The process is paused until this time.
     pub frozen: Time,
-    /// True time of the machine's deadline.
+    /// The state machine's deadline in true time.
     pub wake: Option<Time>,
     pub app: App,
     pub armed: Option<Armed>,
-    /// Proposals that wait to be committed: index → term.
+    /// Uncommitted proposals: index → term.
     pub pending: BTreeMap<u64, u64>,
-    /// Reads that wait, and what they must see.
+    /// Pending reads and the minimum index each must see.
     pub reads: BTreeMap<RequestId, u64>,
     /// A snapshot is being saved.
     pub saving: bool,
     pub leads: bool,
-    /// It was removed and is to come back as another member.
+    /// The member was removed and will rejoin with a new id.
     pub leaving: bool,
     pub identities: u128,
 }
@@ -107,7 +106,7 @@ impl Node {
         }
     }
 
-    /// The process starts with what is on the disk.
+    /// Starts the process from the state on disk.
     pub(crate) fn start(&mut self, rng: &mut Rng, now: Time) {
         let seed = std::array::from_fn(|_| u8::try_from(rng.below(256)).unwrap());
         let config = Config {
@@ -128,7 +127,7 @@ impl Node {
         self.note_deadline(now);
     }
 
-    /// The process is gone.
+    /// Kills the process.
     pub(crate) fn stop(&mut self) {
         self.raft = None;
         self.wake = None;
@@ -137,7 +136,7 @@ impl Node {
         self.frozen = Time(0);
     }
 
-    /// Everything on it is gone; what starts next is another member.
+    /// Erases the disk and assigns a new node id.
     pub(crate) fn wipe(&mut self, index: usize, fsync: Span) {
         self.identities += 1;
         self.id = NodeId::new(self.identities * 100 + index as u128 + 1);
@@ -145,7 +144,7 @@ impl Node {
         self.leaving = false;
     }
 
-    /// Reckons the true time of the machine's deadline anew.
+    /// Recomputes `wake` from the state machine's deadline.
     pub(crate) fn note_deadline(&mut self, now: Time) {
         let deadline = self.raft.as_ref().and_then(Raft::deadline);
         self.wake = deadline.map(|local| self.clock.truth(local).max(now).max(self.frozen));

@@ -1,4 +1,4 @@
-//! Who proposes, who reads, and who replaces members.
+//! The simulated client, which proposes and reads, and the operator, which changes the membership.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use crate::faults::count;
 use crate::trace::trace;
 
 impl World {
-    /// The members as the newest leader has them.
+    /// The membership according to the latest leader.
     pub(super) fn members(&self) -> Option<&Members> {
         self.leader().and_then(|node| self.nodes[node].raft.as_ref()).map(Raft::members)
     }
 
-    /// The member that leads in the newest term.
+    /// The leader with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let leads = self.nodes.iter().enumerate().filter(|(_, node)| node.leads);
         leads
@@ -95,8 +95,7 @@ impl World {
         self.done(node, out);
     }
 
-    /// Sees to it that the members are the machines that are there; now and then changes something
-    /// for its own sake.
+    /// Reconciles the membership with the existing hosts, and occasionally makes a random change.
     pub(super) fn operator(&mut self) {
         let wait = Span::from_millis(100 + self.rng.below(500));
         self.after(wait, Event::Operator);
@@ -136,14 +135,14 @@ impl World {
         self.change(leader, change);
     }
 
-    /// Everybody has a vote and an undamaged log, so that one may go.
+    /// Whether every member is a voter with an undamaged log, so that one can be removed.
     fn is_whole(&self, members: &Members) -> bool {
         self.nodes.len() > 2
             && members.voters.len() == self.nodes.len()
             && self.nodes.iter().all(|node| !node.disk.is_cut())
     }
 
-    /// A machine that was removed comes back as another member.
+    /// Wipes removed members and restarts them with new ids.
     fn let_go(&mut self, members: &Members) {
         for n in 0..self.nodes.len() {
             let node = &self.nodes[n];

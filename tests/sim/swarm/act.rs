@@ -1,4 +1,4 @@
-//! Containers: what a worker has done to them, and what they do by themselves.
+//! Simulates worker actions on containers, and container exits, leases and health probes.
 
 use skep::base::id::TaskId;
 use skep::base::time::Time;
@@ -11,7 +11,7 @@ use crate::faults::count;
 use crate::trace::trace;
 
 impl World {
-    /// Performs an action; with `alive` its worker is told.
+    /// Performs an action, and reports the outcome to the worker if `alive` is set.
     pub(super) fn act(
         &mut self,
         machine: usize,
@@ -34,7 +34,7 @@ impl World {
         } else {
             self.machines[machine].host.act(task, action, rng)
         };
-        // What failed may have failed for the record.
+        // The cause of a failure may have been the write of the task record.
         let failed = matches!(outcome, wio::Outcome::Failed { .. });
         let unwritten = record.is_some()
             && failed
@@ -89,7 +89,7 @@ impl World {
         self.after(after, Event::Exit(machine, task, pid, code));
     }
 
-    /// The lease that the shims hold is renewed.
+    /// Renews the lease that the shims hold.
     pub(super) fn renew_lease(&mut self, machine: usize, until: Option<Time>) {
         let it = &mut self.machines[machine];
         it.host.lease = until;
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// Time for the shims to look at it, whether there is a daemon or not.
+    /// Stops leased containers if the lease has expired. Shims do this even without a daemon.
     pub(super) fn look_at_lease(&mut self, machine: usize, until: Time) {
         let it = &mut self.machines[machine];
         if it.host.lease != Some(until) {
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// A probe begins in a container that runs: how it ends is in the name of the image.
+    /// Starts a health probe in a running container. The image name determines the result.
     pub(super) fn begin_probe(&mut self, machine: usize, task: TaskId, probe: &wio::Probe) {
         count(&mut self.counts, "probes", 1);
         let it = &mut self.machines[machine];
@@ -143,7 +143,7 @@ impl World {
         self.after(took, Event::Machine(machine, life, What::Probe(task, pid, probed)));
     }
 
-    /// A probe ended, by the end of its container or by itself.
+    /// Reports a probe's result, or `NotRun` if its container exited first.
     pub(super) fn end_probe(
         &mut self,
         machine: usize,
@@ -158,7 +158,7 @@ impl World {
         self.tell_worker(machine, wio::Input::Probed { task, probed });
     }
 
-    /// A container ends.
+    /// Handles a container exit.
     pub(super) fn exit(&mut self, machine: usize, task: TaskId, pid: u32, code: i32) {
         let it = &mut self.machines[machine];
         let wall = it.clock.now(self.now).wall;

@@ -1,5 +1,5 @@
-//! Clients: each asks for one thing at a time, again with the same request id at another manager when
-//! no answer comes; and what must be true of the answers.
+//! Simulated clients and the invariants on their responses. A client has one request in flight. On
+//! timeout it retries at another manager with the same request id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,49 +14,48 @@ use super::{Event, What, World};
 use crate::faults::count;
 use crate::trace::trace;
 
-/// A client waits for an answer this long.
+/// Client request timeout.
 const PATIENCE: Span = Span::from_secs(3);
 
-/// From here on requests are those of machines that join; clients count theirs from 1.
+/// First request id for joins. Client request ids start at 1.
 pub(super) const JOIN_REQUESTS: RequestId = RequestId::new(1 << 100);
 
-/// What is under way.
+/// The request in flight.
 #[derive(Debug)]
 pub(crate) struct Current {
     pub request: RequestId,
     pub command: Command,
-    /// Index that was acknowledged to somebody when it was first asked.
+    /// Highest index acknowledged to any client when the request was first sent.
     floor: u64,
-    /// How often it was asked.
+    /// Number of attempts.
     asked: u32,
 }
 
-/// One client.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub current: Option<Current>,
-    /// Number of the wait: a later one makes earlier ones void.
+    /// Timer generation. Incrementing it cancels earlier timers.
     pub turn: u64,
-    /// Whom the last answer named as the leader.
+    /// Leader hint from the last response.
     hint: Option<NodeId>,
-    /// Likes to change much, or little.
+    /// Maximum pause between requests.
     pub pause: Span,
 }
 
-/// What was answered, to all clients.
+/// History of the responses to all clients.
 #[derive(Debug, Default)]
 pub(crate) struct Answers {
     /// Highest index of an acknowledged write or of a read.
     floor: u64,
     first: BTreeMap<RequestId, String>,
-    /// Those that hand leadership over: they write nothing, and may be answered twice.
+    /// Leadership transfers. They write nothing and may get two responses.
     transfers: BTreeSet<RequestId>,
-    /// With the last index that was committed then.
+    /// Rejected requests, with the commit index at the time.
     refused: BTreeMap<RequestId, u64>,
 }
 
 impl Answers {
-    /// What was committed behind `held` is given up: how many acknowledged writes are lost with it.
+    /// Discards history after index `held`. Returns the number of acknowledged writes lost.
     pub(crate) fn give_up(&mut self, held: u64, old: &Truth) -> u64 {
         let all = self.first.len();
         let is_held =
@@ -74,7 +73,7 @@ impl Client {
         Self { current: None, turn: number * 1_000_000, hint: None, pause }
     }
 
-    /// What was committed behind `held` is given up.
+    /// Lowers the read floor after the entries beyond `held` were discarded.
     pub(crate) fn give_up(&mut self, held: u64) {
         if let Some(current) = &mut self.current {
             current.floor = current.floor.min(held);
@@ -83,7 +82,7 @@ impl Client {
 }
 
 impl World {
-    /// A client's turn: it asks for something new, or again.
+    /// Sends a client's next request or retries the current one.
     pub(super) fn client(&mut self, client: usize, turn: u64) {
         if self.clients[client].turn != turn && turn != 0 {
             return;
@@ -121,7 +120,7 @@ impl World {
         self.after(Span(200), Event::Machine(to, life, what));
     }
 
-    /// A manager answers; the moment counts, not when the client hears it.
+    /// Checks a response when the manager sends it, not when the client receives it.
     pub(super) fn heard_reply(
         &mut self,
         machine: usize,
@@ -139,11 +138,12 @@ impl World {
             Err(
                 CommandError::NotLeader { .. } | CommandError::Unavailable | CommandError::Busy(_),
             ) => {}
-            // A machine that joins asks again with the same: what a full disk refused is done then.
+            // A joining node retries with the same id, so a request that a full disk rejected can
+            // still succeed.
             Err(CommandError::Storage(_)) if request >= JOIN_REQUESTS => {}
             Err(_) => {
-                // Of one that was asked twice the other may yet be taken: whoever asks again does not hear
-                // the first answer.
+                // For a retried request, the other attempt may still be accepted: the client
+                // ignores the first response.
                 let mut current = self.clients.iter().filter_map(|client| client.current.as_ref());
                 if current.any(|it| it.request == request && it.asked == 1) {
                     let index = self.truth.len();
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    /// A manager of an epoch that is over acknowledges nothing that was not committed before.
+    /// A manager of a superseded epoch acknowledges only what was already committed.
     fn invariant_who_is_out_tells_what_was(
         &mut self,
         machine: usize,
@@ -223,7 +223,7 @@ impl World {
         }
     }
 
-    /// A client hears an answer.
+    /// Delivers a response to a client.
     pub(super) fn answered(
         &mut self,
         client: usize,
@@ -239,7 +239,8 @@ impl World {
                 let index = view.index;
                 let held = index >= floor;
                 assert!(held, "invariant_reads_see_what_was_acknowledged: {index} of {floor}");
-                // One that was under way when its index was given up says nothing of the new one.
+                // A read that was in flight when its index was discarded says nothing about the new
+                // history.
                 self.answers.floor = self.answers.floor.max(index.min(self.truth.len()));
                 None
             }

@@ -1,4 +1,4 @@
-//! What happens to machines: messages, faults, deaths and returns.
+//! Event handling for the swarm simulation: messages, faults, crashes and restarts.
 
 use skep::base::id::{NodeId, RequestId};
 use skep::base::time::{Span, Time, Wall};
@@ -11,10 +11,10 @@ use super::{Event, HEALED, What, World};
 use crate::faults::{Armed, Fault, count};
 use crate::trace::{self, trace};
 
-/// Who waits for an answer with a number from here on is a machine that joins.
+/// Client numbers from this value up denote joining hosts.
 const JOINS: usize = 1_000;
 
-/// One for each identity: a join that is asked for again is the same join.
+/// One request id per node id, so that a retried join is idempotent.
 fn join_request(node: NodeId) -> RequestId {
     RequestId::new(JOIN_REQUESTS.0.0 + node.0.0)
 }
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// A machine that is no node yet asks the leader to be one.
+    /// Sends a join request to the leader for a host that has not joined yet.
     fn join(&mut self, machine: usize, life: u64) {
         let it = &self.machines[machine];
         if it.life != life || it.joined {
@@ -134,7 +134,7 @@ impl World {
         self.after(wait, Event::Machine(leader, life, what));
     }
 
-    /// The leader puts down where this machine's manager is.
+    /// Asks the leader to record the address of this host's manager.
     pub(super) fn tell_address(&mut self, machine: usize, leader: usize) {
         let at = u128::from(self.now.0) * 100 + machine as u128;
         let command = Box::new(self.join_command(machine));
@@ -183,7 +183,7 @@ impl World {
         }
     }
 
-    /// Whether a machine dies at this place; if so it is dead.
+    /// Crashes the host if this fail point is armed and due. Returns true if it crashed.
     pub(super) fn dies(&mut self, machine: usize, what: &'static str, after: bool) -> bool {
         let faults = self.faults;
         let Some(armed) = &mut self.machines[machine].armed else { return false };
@@ -205,8 +205,8 @@ impl World {
         if !self.machines[machine].is_up() {
             return;
         }
-        // One torn tail at a time, and only where the others are a majority: whoever is in doubt does
-        // not vote.
+        // Allow one torn tail at a time, and only if the others form a quorum: a member with a
+        // possibly truncated log does not vote.
         let may_tear = !self.lost
             && self.managers() > 2
             && self.machines.iter().all(|it| {
@@ -218,7 +218,7 @@ impl World {
         let torn = self.machines[machine].disk.crash(&mut self.rng, may_tear);
         count(&mut self.counts, "torn tails", u64::from(torn));
         trace!(now, "{machine} is down, power {power}, torn {torn}");
-        // What was being done to containers was done, or was not.
+        // Each container action in flight either completes or is lost.
         let mine = |event: &Event| matches!(event, Event::Machine(it, of, _) if (*it, *of) == (machine, life));
         let begun = self.queue.take(mine);
         self.machines[machine].stop();
@@ -233,7 +233,7 @@ impl World {
         if power {
             it.clock.reboot(&mut self.rng, now);
             if self.faults && self.late.one_in(4) {
-                // A board without a clock of its own, and nobody to ask for the time.
+                // Simulates a board with no real-time clock and no time server.
                 it.clock.set_wall(now, Wall(0));
             }
             let in_order = self.rng.one_in(3);
@@ -245,7 +245,7 @@ impl World {
         for other in 0..self.machines.len() {
             let session = self.machines[other].session.as_ref();
             if let Some(session) = session.filter(|session| session.manager == machine) {
-                // A process that was killed is noticed at once, a machine without power is not.
+                // Peers detect a killed process immediately, but a power loss only later.
                 let wait = Span::from_millis(if power { 1_300 } else { 5 });
                 self.after(wait, Event::Ping(other, session.number));
             }
@@ -306,7 +306,7 @@ impl World {
         }
     }
 
-    /// Its service manager stops a daemon: one that leads hands that over first, if anybody takes it.
+    /// Shuts a daemon down gracefully. A leader first tries to transfer leadership.
     fn end_in_order(&mut self, machine: usize, down: Span) {
         let it = &self.machines[machine];
         if !it.is_up() || it.frozen > self.now {
@@ -319,7 +319,7 @@ impl World {
         self.after(wait, Event::Ended(machine, life, down));
     }
 
-    /// Managers that hear each other again are told so, some of them.
+    /// Notifies a random subset of managers that their peers are reachable again.
     fn managers_meet(&mut self) {
         for one in 0..self.machines.len() {
             for other in 0..self.machines.len() {
@@ -334,7 +334,7 @@ impl World {
         }
     }
 
-    /// A disk loses what it acknowledged: one at a time, and only where the others can go on.
+    /// Loses acknowledged writes, on one disk at a time and only if the others keep a quorum.
     fn lose(&mut self, machine: usize, down: Span, tail: Option<(u64, bool)>) {
         if !self.can_lose(machine) {
             return;
@@ -349,7 +349,7 @@ impl World {
         self.replace(machine);
     }
 
-    /// What comes up next is another machine, with nothing on its disk.
+    /// Replaces a host with one that has a new id and an empty disk.
     pub(super) fn replace(&mut self, machine: usize) {
         self.is_emptied(machine);
         let it = &mut self.machines[machine];
@@ -361,8 +361,8 @@ impl World {
         self.note_running(machine);
     }
 
-    /// Whether all managers are up, undamaged, and know of nobody without a vote: then a majority is
-    /// left without this one, whatever is not committed yet.
+    /// Whether every manager is up, undamaged and sees all managers as voters. Then a quorum
+    /// survives the loss of this one, regardless of uncommitted changes.
     fn can_lose(&self, machine: usize) -> bool {
         let managers = || self.machines.iter().filter(|it| it.can_manage);
         let knows_all = |members: &Members| {

@@ -1,4 +1,5 @@
-//! A machine's task folders and containers. What a container does is in the name of its image.
+//! A simulated host's task directories and containers. The image name determines a container's
+//! behaviour.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,12 +24,12 @@ pub(crate) enum Container {
 pub(crate) struct Folder {
     pub record: Record,
     pub container: Container,
-    /// Its address is on the machine.
+    /// The task's address is configured on the host.
     pub network: bool,
     boot: u64,
 }
 
-/// What a container does by itself.
+/// Whether a container exits on its own.
 pub(crate) enum Fate {
     RunsOn,
     Exits { after: Span, code: i32 },
@@ -36,25 +37,25 @@ pub(crate) enum Fate {
 
 #[derive(Default)]
 pub(crate) struct Host {
-    /// Told to stop by their worker.
+    /// Tasks that the worker has signalled to stop.
     pub signalled: BTreeSet<TaskId>,
     pub folders: BTreeMap<TaskId, Folder>,
-    /// Until when the shims let containers run that must not run twice; none is for ever.
+    /// Until when shims let at-most-once containers run. `None` means no expiry.
     pub lease: Option<Time>,
-    /// Stopped by their shims.
+    /// Tasks stopped by their shims.
     cut_off: BTreeSet<TaskId>,
-    /// Probes under way; they end with the daemon.
+    /// Probes in flight. They stop when the daemon exits.
     pub probing: BTreeSet<TaskId>,
     pub boot: u64,
-    /// The fence that is kept beside the folders.
+    /// The fence persisted outside the task directories.
     pub fence: Fence,
-    /// The sealed copies on its disk.
+    /// The encrypted copies on disk.
     pub sealed: Contents,
     pids: u32,
 }
 
 impl Host {
-    /// Does an action; what follows by itself comes back, too.
+    /// Performs an action. Returns its outcome and, after a start, how the container will behave.
     pub(crate) fn act(
         &mut self,
         id: TaskId,
@@ -99,7 +100,7 @@ impl Host {
         }
     }
 
-    /// Writes a task's record anew; without a folder there is nothing to write it into.
+    /// Overwrites a task's record. Does nothing if the task has no directory.
     pub(crate) fn remember(&mut self, id: TaskId, record: &Record) {
         if let Some(folder) = self.folders.get_mut(&id) {
             folder.record = record.clone();
@@ -162,7 +163,7 @@ impl Host {
         (Outcome::Started { pid: self.pids }, Some(fate))
     }
 
-    /// A container ends; its exit record is written by its shim.
+    /// Marks a container as exited, as its shim would by writing the exit record.
     pub(crate) fn exit(&mut self, id: TaskId, pid: u32, code: i32, at: Wall) -> Option<Exit> {
         let folder = self.folders.get_mut(&id)?;
         if folder.container != (Container::Running { pid }) {
@@ -174,7 +175,8 @@ impl Host {
         Some(exit)
     }
 
-    /// The lease is over: the containers that their shims stop now, with the grace of each.
+    /// Handles lease expiry. Returns the containers that their shims now stop, with their grace
+    /// periods.
     pub(crate) fn cut_off(&mut self) -> Vec<(TaskId, u32, Span)> {
         let leased = self.folders.iter().filter_map(|(id, folder)| {
             let Container::Running { pid } = folder.container else { return None };
@@ -185,7 +187,7 @@ impl Host {
         leased
     }
 
-    /// Whether a shim starts this one although the lease is over.
+    /// Whether the shim would start this task: it needs no lease, or the lease is valid.
     pub(crate) fn may_start(&self, id: TaskId, now: Time) -> bool {
         let leased = self.folders.get(&id).and_then(|it| shim_grace(&it.record.task)).is_some();
         !leased || self.lease.is_none_or(|until| now < until)
@@ -198,7 +200,7 @@ impl Host {
         }
     }
 
-    /// The power went, or the machine was shut down in order: then exit records are written.
+    /// Simulates a reboot. Exit records are written only after a graceful shutdown (`in_order`).
     pub(crate) fn reboot(&mut self, in_order: bool, at: Wall) {
         self.boot += 1;
         self.lease = Some(Time(0));
@@ -232,18 +234,18 @@ impl Host {
         self.folders.values().map(found).collect()
     }
 
-    /// The highest fence that is kept, in a folder or beside them.
+    /// The highest persisted fence, in or outside the task directories.
     pub(crate) fn fence(&self) -> Fence {
         let kept = self.folders.values().map(|folder| folder.record.fence);
         kept.max().unwrap_or_default().max(self.fence)
     }
 
-    /// What a task's container is made of.
+    /// The task's image name.
     pub(crate) fn image(&self, id: TaskId) -> &str {
         self.folders.get(&id).map_or("", |it| it.record.task.spec.container.image.as_str())
     }
 
-    /// Containers that run.
+    /// Tasks with a running container.
     pub(crate) fn running(&self) -> impl Iterator<Item = (TaskId, &Task)> {
         let runs = |folder: &&Folder| matches!(folder.container, Container::Running { .. });
         self.folders

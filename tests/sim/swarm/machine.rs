@@ -1,4 +1,4 @@
-//! One machine: its daemon (a worker, and a manager where it is one), disk, clock and containers.
+//! A simulated host: its daemon (a worker and optionally a manager), disk, clock and containers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,55 +22,54 @@ use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::faults::Armed;
 
-/// A manager saves a snapshot after so many bytes of entries.
+/// A manager saves a snapshot after this many bytes of entries.
 const SNAPSHOT_BYTES: u64 = 20_000;
 
-/// One machine.
 pub(crate) struct Machine {
     pub id: NodeId,
-    /// It may be a manager, and its users want it to be one now and then.
+    /// The workload may make this node a manager.
     pub can_manage: bool,
-    /// Its daemon starts a manager: what its certificate says.
+    /// The certificate has the manager role, so the daemon starts a manager.
     pub is_manager: bool,
     pub manager: Option<Manager>,
     pub worker: Option<Worker>,
     pub disk: Disk,
     pub host: Host,
     pub clock: Clock,
-    /// Its power is on; its containers may run without a daemon.
+    /// The host is powered on. Containers may run even without a daemon.
     pub power: bool,
-    /// Number of the daemon's process.
+    /// Incarnation of the daemon process.
     pub life: u64,
-    /// How often its manager has stopped to lead.
+    /// Number of times its manager lost leadership.
     pub reign: u64,
     pub frozen: Time,
     pub wake: Option<Time>,
-    /// What its daemon knew of services when it ended.
+    /// The daemon's mesh records when it last exited.
     pub known: Facts,
-    /// What its proxy was told last; that outlives the daemon.
+    /// The route table last sent to the proxy, which outlives the daemon.
     pub table: Arc<RouteTable>,
     pub armed: Option<Armed>,
-    /// The manager's log as it wants it, written or not.
+    /// The manager's log, including entries not yet persisted.
     pub log: BTreeMap<u64, Entry>,
-    /// Index through which the log was seen to be committed.
+    /// Highest commit index observed.
     pub seen: u64,
-    /// It has joined the cluster.
+    /// The node has joined the cluster.
     pub joined: bool,
-    /// Whom its manager holds for the leader.
+    /// The leader according to this host's manager.
     pub leader: Option<NodeId>,
     /// Its worker's session.
     pub session: Option<Session>,
-    /// Since when the worker knows everything of the leader that it has a session with.
+    /// Since when the worker has been fully synchronized with its session's leader.
     pub told_since: Option<Time>,
-    /// When a leader last held it for anything but ready.
+    /// When a leader last considered this node not ready.
     pub doubted: Option<Time>,
-    /// What its manager knows of the workers while it leads.
+    /// The manager's view of the workers while it is the leader.
     pub membership: Membership,
-    /// Clients that wait for its manager: request → client.
+    /// Clients waiting for this manager: request → client.
     pub waiting: BTreeMap<RequestId, usize>,
     pub saving: bool,
     pub identities: u128,
-    /// The highest level that its release supports.
+    /// The highest feature level that this host's release supports.
     pub feature_level: u32,
 }
 
@@ -125,7 +124,7 @@ impl Machine {
         format!("10.9.0.{}:2377", self.id.0.0 % 200)
     }
 
-    /// The daemon starts with what it finds.
+    /// Starts the daemon from its persisted state.
     pub(crate) fn start(&mut self, rng: &mut Rng, now: Time, alone: bool) {
         self.power = true;
         let both = self.clock.now(now);
@@ -140,7 +139,7 @@ impl Machine {
             fence: self.host.fence(),
             alone,
             sealed: self.host.sealed.clone(),
-            // Only a daemon that ended in order has kept it.
+            // Mesh records survive only a graceful shutdown.
             earlier: Some(std::mem::take(&mut self.known))
                 .filter(|_| rng.one_in(2))
                 .or_else(|| Some(Facts::default())),
@@ -150,7 +149,7 @@ impl Machine {
         self.note_deadline(now);
     }
 
-    /// A manager starts with what it finds.
+    /// Starts the manager from its persisted state.
     pub(crate) fn start_manager(&mut self, rng: &mut Rng, now: Time) {
         let config = mio::Config {
             node: self.id,
@@ -170,7 +169,7 @@ impl Machine {
         self.is_manager = true;
     }
 
-    /// It is no manager any more: what its manager kept goes.
+    /// Stops the manager and erases its state after a demotion.
     pub(crate) fn drop_manager(&mut self, fsync: Span) {
         (self.manager, self.leader) = (None, None);
         self.is_manager = false;
@@ -179,7 +178,7 @@ impl Machine {
         self.waiting.clear();
     }
 
-    /// The daemon is gone; containers run on.
+    /// Kills the daemon. Containers keep running.
     pub(crate) fn stop(&mut self) {
         self.known = self.worker.as_ref().map(|worker| worker.facts().clone()).unwrap_or_default();
         (self.manager, self.worker, self.session) = (None, None, None);
@@ -192,8 +191,9 @@ impl Machine {
         self.host.probing.clear();
     }
 
-    /// For how long it has had a session in which it was told everything, with nobody in doubt of it: a
-    /// leader whose log does not go on tells nothing and mends nothing.
+    /// How long the node has had a fully synchronized session without a leader considering it not
+    /// ready. A session alone is not enough: a leader whose log is stalled sends and repairs
+    /// nothing.
     pub(crate) fn undoubted_for(&self, now: Time) -> Option<Span> {
         let since = self.told_since?;
         Some(now.since(self.doubted.map_or(since, |doubted| since.max(doubted))))
@@ -207,7 +207,7 @@ impl Machine {
         self.manager.is_some() && self.leader == Some(self.id)
     }
 
-    /// Whether its manager is the only one with a vote.
+    /// Whether this host's manager is the only voter.
     pub(crate) fn is_sole_manager(&self) -> bool {
         let members = self.manager.as_ref().map(|manager| manager.raft().members());
         members.is_some_and(|it| it.voters.len() == 1 && it.voters.contains(&self.id))
@@ -220,7 +220,7 @@ impl Machine {
         self.wake = first.map(|local| self.clock.truth(local).max(now).max(self.frozen));
     }
 
-    /// The manager wants this written.
+    /// Mirrors a write requested by the manager into `log`.
     pub(crate) fn note_write(&mut self, write: &Write) {
         match write {
             Write::Log { entries, .. } => {

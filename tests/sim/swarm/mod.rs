@@ -1,5 +1,4 @@
-//! A whole swarm: managers and workers as they run in production, clients, and everything that can
-//! go wrong between them.
+//! Simulates a whole swarm: production managers and workers, clients, and injected faults.
 
 mod act;
 mod client;
@@ -39,23 +38,23 @@ use crate::queue::Queue;
 use crate::runner::{self, Options, Ran};
 use crate::trace::trace;
 
-/// Faults happen for so long.
+/// Duration of the fault phase.
 const FAULTS_FOR: Span = Span::from_secs(90);
 
-/// So much longer where tasks are moved: there is a minute between two moves.
+/// Multiplier for the fault phase when rebalancing, because moves are a minute apart.
 const MOVING: u64 = 4;
 
-/// Faults have stopped, and within this time everything is as it should be: longer than the longest
-/// back-off and the longest update.
+/// Time limit for convergence after faults stop. Exceeds the longest back-off and the longest
+/// update.
 const HEAL: Span = Span::from_secs(15 * 60);
 
-/// What runs, and what does not any more, every node knows within this time.
+/// Time limit for every node to learn which tasks are running.
 const TOLD: Span = Span::from_secs(2);
 
-/// Most events of one run.
+/// Maximum number of events in one run.
 const EVENTS_MAX: u64 = 3_000_000;
 
-/// Where a machine may die: before and behind each.
+/// Fail points. A host may crash before or after each.
 const POINTS: &[&str] = &[
     "persist",
     "persist urgent",
@@ -93,20 +92,20 @@ pub(super) enum What {
     DiskRefused(Ticket),
     Act(TaskId, Box<wio::Action>, Option<Box<wio::Record>>),
     Worker(Box<wio::Input>),
-    /// A probe of the container with this process ends, well or not.
+    /// A health probe of the container with this pid finishes.
     Probe(TaskId, u32, wio::Probed),
     Command(RequestId, Box<mio::Command>, usize),
 }
 
 pub(super) enum Event {
-    /// For one process of one machine.
+    /// Addressed to one process incarnation on one host.
     Machine(usize, u64, What),
-    /// For whatever manager runs under this identity.
+    /// Addressed to whichever manager runs with this node id.
     Peer(usize, NodeId, NodeId, Box<Message>),
     Exit(usize, TaskId, u32, i32),
-    /// A lease of a machine's containers runs out if it was not renewed.
+    /// A host's container lease expires unless it was renewed.
     Lease(usize, Time),
-    /// The head of a session's stream arrives: machine, session, towards the manager.
+    /// The next message of a session stream arrives: host, session, whether it goes to the manager.
     Stream(usize, u64, bool),
     Ping(usize, u64),
     Connect(usize, u64),
@@ -122,11 +121,11 @@ pub(super) enum Event {
     Ruin(ruin::Step),
     Room(usize),
     Fast(usize),
-    /// A process that was asked to end is gone; the machine is down for so long.
+    /// A graceful shutdown finishes. The host stays down for the given span.
     Ended(usize, u64, Span),
 }
 
-/// The swarm.
+/// The state of the whole simulation.
 pub(crate) struct World {
     options: Options,
     rng: Rng,
@@ -138,9 +137,9 @@ pub(crate) struct World {
     machines: Vec<Machine>,
     clients: Vec<Client>,
     answers: Answers,
-    /// The clients are to remove everything.
+    /// The clients are in the phase of removing everything.
     removing: bool,
-    /// From here on nobody is excused by what was.
+    /// From this time on, earlier faults no longer excuse invariant violations.
     healed: Time,
     truth: Truth,
     running: Running,
@@ -151,24 +150,24 @@ pub(crate) struct World {
     parts: u64,
     sessions: u64,
     requests: u128,
-    /// A disk lost what it had acknowledged.
+    /// A disk lost acknowledged writes.
     lost: bool,
     leaders: std::collections::BTreeMap<u64, NodeId>,
     also: Also,
-    /// What came later than the others draws from here, so that old seeds stay what they were.
+    /// A separate generator for features added later, so that existing seeds keep their runs.
     more: Rng,
-    /// And what came later than that from here.
+    /// A third generator, for the same reason.
     late: Rng,
     ruin: Ruin,
     data: volumes::Data,
 }
 
-/// What only some tests have.
+/// Optional scenario features.
 #[derive(Clone, Copy, Debug, Default)]
 struct Also {
-    /// Tasks are moved for the sake of the spread.
+    /// Tasks are rebalanced.
     moves: bool,
-    /// A majority of the managers is lost for good.
+    /// The manager quorum is lost permanently.
     ruin: bool,
     /// Services have named volumes.
     volumes: bool,
@@ -176,27 +175,27 @@ struct Also {
     files: bool,
 }
 
-/// One run.
+/// Runs one seed.
 pub(crate) fn run(options: &Options) -> Ran {
     run_with(options, Also::default())
 }
 
-/// One run of a cluster that moves tasks to where fewer are.
+/// Runs one seed with rebalancing enabled.
 pub(crate) fn run_moving(options: &Options) -> Ran {
     run_with(options, Also { moves: true, ..Also::default() })
 }
 
-/// One run in which a majority is lost for good.
+/// Runs one seed in which the quorum is lost permanently.
 pub(crate) fn run_ruined(options: &Options) -> Ran {
     run_with(options, Also { moves: options.seed.is_multiple_of(4), ruin: true, ..Also::default() })
 }
 
-/// One run in which services keep data in volumes.
+/// Runs one seed in which services store data in volumes.
 pub(crate) fn run_with_volumes(options: &Options) -> Ran {
     run_with(options, Also { volumes: true, ..Also::default() })
 }
 
-/// One run in which services use secrets, configs and registry credentials.
+/// Runs one seed in which services use secrets, configs and registry credentials.
 pub(crate) fn run_with_files(options: &Options) -> Ran {
     run_with(options, Also { files: true, ..Also::default() })
 }
@@ -304,7 +303,7 @@ impl World {
     fn until(&mut self, end: Time, done: impl Fn(&Self) -> bool) {
         let mut events = 0u64;
         loop {
-            // Looking whether all is done costs more than an event.
+            // Evaluating `done` costs more than handling an event.
             if events.is_multiple_of(64) && done(self) {
                 return;
             }
@@ -327,7 +326,7 @@ impl World {
         self.now = self.now.max(end);
     }
 
-    /// A deadline of the machine's has passed.
+    /// Fires the host's expired timers.
     fn tick(&mut self, machine: usize) {
         let now = self.machines[machine].clock.mono(self.now);
         let is_due = |at: Option<Time>| at.is_some_and(|at| at <= now);
@@ -354,7 +353,7 @@ impl World {
         self.manager_done(machine, out);
     }
 
-    /// What a manager wants is done, once what it holds for committed was looked at.
+    /// Checks a manager's newly committed entries, then executes its outputs.
     fn manager_done(&mut self, machine: usize, out: Vec<mio::Output>) {
         for output in &out {
             if let mio::Output::Persist { write, .. } = output {
@@ -375,7 +374,7 @@ impl World {
         if let Some(worker) = &mut it.worker {
             let before = worker.fence();
             worker.step(now, input, &mut out);
-            // The only manager is behind nobody, whatever term a full disk took from it.
+            // A sole manager is never stale, even if a full disk made it lose a term.
             let held = worker.fence() >= before
                 || self.machines.iter().filter(|it| it.can_manage).count() == 1;
             assert!(held, "invariant_fences_only_grow: {machine} {before:?}");
@@ -386,7 +385,7 @@ impl World {
         self.machines[machine].note_deadline(now);
     }
 
-    /// The truth grows by what this manager holds for committed, and both are the same.
+    /// Adds this manager's committed entries to the reference history and checks that both agree.
     fn look_at_committed(&mut self, machine: usize) {
         let Self { machines, truth, now, ruin, .. } = self;
         let Some(manager) = &machines[machine].manager else { return };
@@ -414,7 +413,8 @@ impl World {
         it.log = it.log.split_off(&(index + 1));
     }
 
-    /// Who is shaky when an entry is first written is what its leader decided it on.
+    /// Records which nodes were unstable when an entry was first written, since the leader decided
+    /// based on that.
     fn note_proposed(&mut self, machine: usize, write: &Write) {
         let Write::Log { entries, .. } = write else { return };
         let shaky = self.machines.iter().map(|it| it.id);
@@ -431,11 +431,11 @@ impl World {
     }
 }
 
-/// Nobody has heard of the node, or had not a moment ago.
+/// Whether the node is out of contact or only recently regained it.
 fn is_shaky(machines: &[Machine], now: Time, node: NodeId) -> bool {
     let of = machines.iter().find(|it| it.id == node);
     of.is_none_or(|it| it.undoubted_for(now).is_none_or(|span| span < HEALED))
 }
 
-/// A node that has had a session for this long is no excuse any more (DESIGN section 6).
+/// A node counts as stable once it has had a session for this long.
 pub(super) const HEALED: Span = Span::from_secs(5);

@@ -1,5 +1,5 @@
-//! A cluster that moves tasks to where fewer are: while one moves two of its slot run, each move
-//! gains something, and when each node has its share nothing moves any more.
+//! Rebalancing invariants. A slot has two tasks during a move, each move improves the spread, and
+//! moves stop once the spread is even.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use super::World;
 use super::settled::{fits, is_steady};
 use super::truth::{Truth, is_wanted, place};
 
-/// Each node has its share within this time: there is a minute between two moves.
+/// Time limit for reaching an even spread. Moves are a minute apart.
 const EVEN: Span = Span::from_secs(40 * 60);
 
-/// For so long nothing moves then.
+/// How long no task may move afterwards.
 const STILL: Span = Span::from_secs(5 * 60);
 
-/// Two of a slot may run for a while.
+/// Whether the service allows two tasks of a slot to overlap.
 fn may_move(service: &Service) -> bool {
     let several = matches!(service.spec.mode, Mode::Replicated { replicas } if replicas > 1);
     several && service.spec.task.on_disconnect != OnDisconnect::Stop
 }
 
 impl Truth {
-    /// One of the two takes the other one's place, which runs until it does.
+    /// Whether one task is replacing the other, which runs until the move completes.
     pub(super) fn is_move(&self, service: &Service, one: &Task, other: &Task) -> bool {
         let runs = |task: &Task| task.status.state == TaskState::Running;
         let movable = |task: &Task| task.spec.on_disconnect != OnDisconnect::Stop;
@@ -36,8 +36,7 @@ impl Truth {
         self.moves && replicated && movable(one) && movable(other) && (runs(one) || runs(other))
     }
 
-    /// A task that is placed while the one whose slot it takes runs on was worth it: there were at
-    /// least two more where that one is.
+    /// A move must improve the spread: the source node had at least two more tasks than the target.
     pub(super) fn invariant_a_move_gains(
         &self,
         task: &Task,
@@ -64,12 +63,13 @@ impl Truth {
 }
 
 impl World {
-    /// Whether the cluster is to move tasks, which a client sees to when the faults are over.
+    /// Whether rebalancing is enabled if the scenario needs it. A client enables it after faults
+    /// stop.
     pub(super) fn moves_as_wanted(&self) -> bool {
         !self.also.moves || self.truth.store.cluster().is_some_and(|it| it.rebalance)
     }
 
-    /// Tells the cluster to move tasks.
+    /// The command that enables rebalancing.
     pub(super) fn want_moves(&self) -> Option<Command> {
         let cluster = self.truth.store.cluster()?;
         let mut spec = cluster.spec();
@@ -77,7 +77,7 @@ impl World {
         Some(Command::UpdateCluster { version: cluster.meta.version, spec: Box::new(spec) })
     }
 
-    /// Services whose tasks can be anywhere that fits, and run there until they are told to stop.
+    /// Services whose tasks can run on any eligible node and never exit on their own.
     fn movable(&self) -> impl Iterator<Item = &Arc<Service>> {
         let fine = |service: &&Arc<Service>| {
             let host = service.ports.iter().any(|port| port.mode == PublishMode::Host);
@@ -86,7 +86,7 @@ impl World {
         self.truth.store.services().filter(fine)
     }
 
-    /// Whether every node that fits has as many tasks of each service as any other, give or take one.
+    /// Whether each service's task counts differ by at most one across eligible nodes.
     fn is_even(&self) -> bool {
         self.movable().all(|service| {
             let nodes = self.truth.store.nodes().filter(|node| fits(service, node));
@@ -105,7 +105,7 @@ impl World {
         tasks.filter(|task| is_wanted(task)).map(|task| task.id).collect()
     }
 
-    /// With nothing else to do tasks are moved until each node has its share, and then no more.
+    /// In an otherwise idle cluster, tasks move until the spread is even and then stay put.
     pub(super) fn invariant_moves_come_to_an_end(&mut self) {
         if !self.also.moves {
             return;

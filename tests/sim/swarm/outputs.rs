@@ -1,4 +1,4 @@
-//! What managers and workers want, done or died at.
+//! Executes the outputs of managers and workers, with a fail point before and after each.
 
 use skep::base::id::NodeId;
 use skep::base::time::Span;
@@ -12,7 +12,7 @@ use crate::disk::{Done, Job};
 use crate::faults::{body_point, count};
 use crate::trace::trace;
 
-/// Largest message between managers, with its head.
+/// Maximum size of a message between managers, including its header.
 const MESSAGE_BYTES_MAX: usize = (1 << 20) + (16 << 10);
 
 const fn manager_point(output: &mio::Output) -> &'static str {
@@ -76,7 +76,7 @@ impl World {
             mio::Output::Persist { ticket, write, urgent } => {
                 trace!(self.now, "{machine} persist {ticket:?} urgent {urgent} {}", shown(&write));
                 let full = self.machines[machine].disk.full;
-                // The log's reserve is there for what makes room.
+                // Writes that free space may use the log's reserve.
                 let job = if urgent && full {
                     Job::Urgent(ticket, write)
                 } else {
@@ -96,14 +96,16 @@ impl World {
             mio::Output::Leader { term, leader } => self.note_leader(machine, term, leader),
             mio::Output::Removed => {
                 trace!(self.now, "{machine} is no manager any more");
-                // Only a hint: who was added again replays its removal. The session decides.
+                // Only a hint: a re-added member replays its old removal. The session is
+                // authoritative.
                 trace!(self.now, "{machine} is told that it was removed");
             }
             mio::Output::Broken { reason } => panic!("invariant_the_log_can_be_read: {reason}"),
             mio::Output::Reply { request, reply } => {
                 if let Some(client) = self.machines[machine].waiting.remove(&request) {
                     self.heard_reply(machine, request, &reply);
-                    // What was refused is not in the log: asked again it may be taken.
+                    // Drop only successful responses. A rejected request is not in the log, so a
+                    // retry could be accepted.
                     if self.faults && reply.is_ok() && self.late.one_in(20) {
                         return count(&mut self.counts, "lost answers", 1);
                     }
@@ -130,7 +132,7 @@ impl World {
         let it = &mut self.machines[machine];
         let (id, led) = (it.id, it.leads());
         it.leader = leader;
-        // In a term that is not durable a sole voter leads only itself.
+        // Until its term is durable, a sole voter's leadership is only local.
         let durable = it.manager.as_ref().is_some_and(|it| it.raft().durable_term() == term);
         if leader == Some(id) {
             let last = it.manager.as_ref().map_or(0, |manager| manager.raft().last_index());
@@ -233,21 +235,21 @@ impl World {
                 if let Action::Prepare(prepare) = &action {
                     self.invariant_a_task_is_prepared_with_its_files(prepare);
                 }
-                // Signals touch no disk and have a lane of their own, so nothing holds them up.
+                // Signals need no disk and have their own queue, so they never hang.
                 let signal = matches!(action, Action::Stop | Action::Kill) && record.is_none();
                 let hangs = self.faults && !signal && self.rng.one_in(80);
                 let wait = self.soon(if hangs { 60_000 } else { 50 });
                 let what = What::Act(task, Box::new(action), record);
                 self.after(wait, Event::Machine(machine, life, what));
             }
-            // Nothing that is prepared here waits for an image.
+            // Simulated tasks never wait for an image.
             wio::Output::Unwanted { .. } => {}
             wio::Output::Probe { task, probe } => self.begin_probe(machine, task, &probe),
             wio::Output::Routes { generation, table, left_out } => {
                 assert_eq!(left_out, None);
                 let slow = self.faults && self.rng.one_in(20);
                 let wait = self.soon(if slow { 3_000 } else { 10 });
-                // Another program has the number.
+                // Simulate a port that another program has bound.
                 let refuses = self.faults && self.rng.one_in(30);
                 let refused = table.listeners().last().filter(|_| refuses);
                 let reason = "address already in use".to_owned();
@@ -288,7 +290,7 @@ fn shown(write: &Write) -> String {
     }
 }
 
-/// What is prepared.
+/// Describes the task of a `Prepare` action for the trace.
 fn of(action: &Action) -> String {
     let Action::Prepare(prepare) = action else { return String::new() };
     let task = &prepare.task;

@@ -1,5 +1,4 @@
-//! Every place where a machine may die is died at, before it is done and behind it, whatever the
-//! plans of the random runs have chosen.
+//! Crashes a host before and after every fail point, regardless of what the random plans cover.
 
 use std::cell::Cell;
 use std::sync::Mutex;
@@ -11,21 +10,22 @@ use super::{POINTS, run};
 use crate::faults::{FailPoint, Fault};
 use crate::runner::{Options, attempt, explain, number, say};
 
-/// Places that the plans of the random runs do not have.
+/// Fail points that the random plans do not use.
 const MORE_POINTS: &[&str] = &["send read", "send read reply", "removed", "probe", "unwanted"];
 
-/// The disk has it by then: what comes before is behind "save snapshot".
+/// Has no "before" variant: the disk has already saved the snapshot, and "save snapshot" covers the
+/// time before.
 const NOT_BEFORE: &str = "save";
 
-/// Seeds that are tried until a machine has been at a place.
+/// Maximum number of seeds tried to reach a fail point.
 const TRIES: u64 = 200;
 
 thread_local! {
-    /// Where the machines of this thread's run die.
+    /// The fail point chosen for this thread's run.
     static CHOSEN: Cell<Option<FailPoint>> = const { Cell::new(None) };
 }
 
-/// Makes every machine die once at the chosen place, if there is one.
+/// Makes every host crash once at the chosen fail point, if any.
 pub(super) fn arm(plan: &mut Vec<(Time, Fault)>, machines: usize) {
     let Some(point) = CHOSEN.get() else { return };
     plan.retain(|(_, fault)| !matches!(fault, Fault::CrashAt { .. }));
@@ -35,7 +35,7 @@ pub(super) fn arm(plan: &mut Vec<(Time, Fault)>, machines: usize) {
     }
 }
 
-/// A run for each place.
+/// Runs the simulation for each fail point.
 pub(crate) fn each() -> Result<(), String> {
     let all = POINTS.iter().chain(MORE_POINTS);
     let all = all.flat_map(|what| [false, true].map(|after| FailPoint { after, what }));
@@ -59,7 +59,7 @@ pub(crate) fn each() -> Result<(), String> {
     if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
 }
 
-/// Runs seeds until one has a death there.
+/// Runs seeds until one crashes a host at `point`.
 fn die_at(point: FailPoint) -> Result<(), String> {
     let seeds = number("SEED").map_or(0..TRIES, |seed| seed..seed + 1);
     for seed in seeds {

@@ -1,10 +1,10 @@
-//! A majority of the managers is lost for good, and one that is left goes on alone in a new epoch
-//! (`skep init --force-new-cluster`). Those of the old epoch come back one by one, in any order: they
-//! are told that they are out.
+//! Simulates permanent quorum loss. A surviving manager starts a new epoch (`skep init
+//! --force-new-cluster`). Managers of the old epoch return one by one in any order and are notified
+//! that they are no longer members.
 //!
-//! From the moment on in which that was asked for two histories are true: the one that the survivor
-//! holds, and the one before for those that are out. What was acknowledged and is only in the old
-//! one is lost, nothing else is.
+//! After that command there are two valid histories: the survivor's, and the old one for the
+//! superseded managers. The only acknowledged writes lost are those that exist solely in the old
+//! history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,55 +26,55 @@ use crate::faults::count;
 use crate::net::Parted;
 use crate::trace::trace;
 
-/// Between two tries of a user, and two looks at whether somebody may come back.
+/// Interval between user retries, and between checks of whether a host may return.
 const AGAIN: Span = Span::from_millis(300);
 
-/// So often a user tries to go on with one manager before the others are repaired instead.
+/// Attempts to force a new cluster before the other managers are repaired instead.
 const TRIES: u64 = 60;
 
-/// How far it is.
+/// Progress of the scenario.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
-    /// All is as ever.
+    /// The cluster is intact.
     #[default]
     Whole,
-    /// The majority is lost.
+    /// The quorum is lost.
     Lost,
-    /// The survivor goes on alone.
+    /// The survivor has formed a new cluster.
     Begun,
 }
 
-/// The loss of a majority.
+/// State of the quorum loss scenario.
 #[derive(Default)]
 pub(super) struct Ruin {
     stage: Stage,
-    /// Machines that do not come back before this time.
+    /// The earliest time at which each lost host returns.
     away: BTreeMap<usize, Time>,
-    /// Machines whose manager is of the old epoch.
+    /// Hosts whose manager belongs to the old epoch.
     out: BTreeSet<usize>,
-    /// So many of them are no majority.
+    /// The largest number of old managers that is not a quorum.
     minority: usize,
-    /// What is true for them.
+    /// The history and the leaders per term of the old epoch.
     old: Option<(Truth, BTreeMap<u64, NodeId>)>,
-    /// The process of the survivor's that was asked to go on alone.
+    /// The survivor's process incarnation that received the command.
     asked: Option<u64>,
-    /// The survivor's containers then.
+    /// The survivor's containers at that time.
     own: BTreeSet<TaskId>,
 }
 
-/// What happens next of it.
+/// The next step of the scenario.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
-    /// One manager is cut off, perhaps.
+    /// Pick a survivor and possibly partition it.
     Begin,
-    /// All but this one are lost.
+    /// A quorum of the other managers is lost, and this one survives.
     Lose(usize),
-    /// The user asks this one to go on alone, for the so-manieth time.
+    /// The user forces a new cluster on this host. The second field counts the attempts.
     Force(usize, u64),
 }
 
 impl Ruin {
-    /// What is true for the manager of this machine, if that is another truth than all others'.
+    /// The old history, if this host's manager belongs to the old epoch.
     pub(super) fn truth_for(&mut self, machine: usize) -> Option<&mut Truth> {
         let is_out = self.out.contains(&machine);
         self.old.as_mut().filter(|_| is_out).map(|(old, _)| old)
@@ -82,12 +82,12 @@ impl Ruin {
 }
 
 impl World {
-    /// What is true for the manager of this machine.
+    /// The history that applies to this host's manager.
     pub(super) fn truth_for(&mut self, machine: usize) -> &mut Truth {
         self.ruin.truth_for(machine).unwrap_or(&mut self.truth)
     }
 
-    /// Who led in each term, as far as this machine's manager can know.
+    /// The leader of each term in this host's epoch.
     pub(super) fn leaders_for(&mut self, machine: usize) -> &mut BTreeMap<u64, NodeId> {
         match &mut self.ruin.old {
             Some((_, old)) if self.ruin.out.contains(&machine) => old,
@@ -95,14 +95,14 @@ impl World {
         }
     }
 
-    /// Its manager is of an epoch that is over.
+    /// Whether this host's manager belongs to a superseded epoch.
     pub(super) fn is_out(&self, machine: usize) -> bool {
         self.ruin.out.contains(&machine)
     }
 
-    /// The task, or the one that its node made it of, was made, or given to this node, in entries that are
-    /// given up. The cluster cannot know that its address is taken, and its node not that it is not its
-    /// task any more, until the two hear each other.
+    /// Whether the task, or the one it was adopted from, was created or assigned to this node in
+    /// discarded entries. Until the node reconnects, the cluster cannot know that the address is in
+    /// use, and the node cannot know that it no longer owns the task.
     pub(super) fn is_given_up(&self, task: &Task, node: NodeId) -> bool {
         let Some((old, _)) = &self.ruin.old else { return false };
         let is_lost = |id| old.store.task(id).is_some() && self.truth.store.task(id).is_none();
@@ -112,7 +112,7 @@ impl World {
             || !is_known && (is_lost(task.id) || task.adopted_from.is_some_and(is_lost))
     }
 
-    /// What its manager kept is gone.
+    /// Records that this host's manager state was erased.
     pub(super) fn is_emptied(&mut self, machine: usize) {
         self.ruin.out.remove(&machine);
     }
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// All managers run and agree on who they are.
+    /// Whether all managers are running and agree on the membership.
     fn are_managers_whole(&self) -> bool {
         let managers = || self.machines.iter().filter(|it| it.is_manager);
         let all: BTreeSet<NodeId> = managers().map(|it| it.id).collect();
@@ -149,7 +149,7 @@ impl World {
         let survivor = all[below(&mut self.more, all.len())];
         let mut wait = Span(0);
         if !self.more.one_in(3) {
-            // What the others go on to write it does not have.
+            // The survivor misses what the others write from now on.
             self.parts += 1;
             self.net.part(self.parts, Parted::Halves { side: 1 << survivor });
             wait = Span::from_millis(1 + self.more.below(8_000));
@@ -184,7 +184,7 @@ impl World {
         self.after(wait, Event::Ruin(Step::Force(survivor, 0)));
     }
 
-    /// A user asks the survivor to go on alone, and again as long as that is not answered.
+    /// Forces a new cluster on the survivor, retrying until it succeeds.
     fn force(&mut self, survivor: usize, tries: u64) {
         let it = &mut self.machines[survivor];
         let runs = it.frozen <= self.now;
@@ -218,8 +218,8 @@ impl World {
         self.after(AGAIN, again);
     }
 
-    /// From here on what the survivor holds is true: its log goes to `last`, whatever it wrote behind
-    /// that and its disk refused.
+    /// Makes the survivor's log the reference history. The log ends at `last`, regardless of later
+    /// writes that its disk rejected.
     fn give_up(&mut self, survivor: usize, term: u64, last: u64) {
         let it = &self.machines[survivor];
         let (seen, all) = (it.seen, self.truth.len());
@@ -247,7 +247,7 @@ impl World {
         };
         self.ruin.out =
             (0..self.machines.len()).filter(|n| *n != survivor).filter(has_any).collect();
-        // The survivor has never heard of it: its user makes it leave and join again.
+        // The survivor does not know this node, so the user makes it leave and rejoin.
         for machine in 0..self.machines.len() {
             let it = &self.machines[machine];
             if it.joined && self.truth.store.node(it.id).is_none() {
@@ -257,7 +257,7 @@ impl World {
         }
     }
 
-    /// The user is told that the survivor goes on.
+    /// Records that the survivor has formed the new cluster.
     fn begun(&mut self, survivor: usize) {
         trace!(self.now, "{survivor} goes on alone");
         count(&mut self.counts, "clusters forced", 1);
@@ -265,10 +265,10 @@ impl World {
         self.invariant_nothing_of_the_survivors_stops(survivor);
     }
 
-    /// Containers of a machine that are wanted, and that only the cluster would end.
+    /// A host's containers that should be running and that only the cluster would stop.
     fn own_containers(&self, machine: usize) -> BTreeSet<TaskId> {
         let Machine { host, log, .. } = &self.machines[machine];
-        // All that it holds will be committed.
+        // Every entry in its log will be committed.
         let mut store = self.truth.store.clone();
         for (index, entry) in log.range(store.index() + 1..) {
             match &entry.payload {
@@ -289,8 +289,8 @@ impl World {
         host.running().map(|(id, _)| id).filter(wanted).collect()
     }
 
-    /// Whether users want this task where it is: what they have changed since the survivor was asked
-    /// ends tasks, too.
+    /// Whether the current specs still allow this task on its node. User changes since the new
+    /// cluster was forced can also stop tasks.
     fn is_as_users_want(&self, id: TaskId) -> bool {
         let store = &self.truth.store;
         let Some(task) = store.task(id).filter(|it| it.desired < TaskState::Remove) else {
@@ -303,7 +303,7 @@ impl World {
         })
     }
 
-    /// That the cluster goes on with it alone touches no container of the survivor.
+    /// Forcing a new cluster stops none of the survivor's containers.
     fn invariant_nothing_of_the_survivors_stops(&self, survivor: usize) {
         let it = &self.machines[survivor];
         if self.ruin.asked != Some(it.life) {
@@ -315,11 +315,11 @@ impl World {
         }
     }
 
-    /// Everybody has heard of the new epoch in the end, and nobody is left of the old one.
+    /// Eventually every node follows the new epoch and no manager of the old one remains.
     pub(super) fn invariant_all_follow_the_new_epoch(&self) {
         let epoch = self.truth.store.cluster().map_or(0, |it| it.epoch);
         for (n, it) in self.machines.iter().enumerate() {
-            // One that was never told anything follows nobody yet.
+            // Epoch 0 means that the worker has not received anything yet.
             let follows = it.worker.as_ref().map(|worker| worker.fence().epoch);
             let right = follows.is_some_and(|follows| follows == 0 || follows == epoch);
             assert!(right, "invariant_all_follow_the_new_epoch: {n} {follows:?} {epoch}");
@@ -327,8 +327,8 @@ impl World {
         }
     }
 
-    /// A machine that was lost stays away as long as its time has not come, and while with it a
-    /// majority of the old epoch would be back that was not told yet.
+    /// Keeps a lost host down until its return time, and while its return would restore a quorum of
+    /// old managers that are unaware of the new epoch.
     pub(super) fn stays_away(&mut self, machine: usize) -> bool {
         let Some(back) = self.ruin.away.get(&machine).copied() else { return false };
         let others = self.ruin.out.iter().filter(|n| **n != machine);

@@ -1,5 +1,5 @@
-//! What must hold of the containers that run, on all machines together, whatever the managers
-//! believe.
+//! Invariants on the containers that actually run across all hosts, regardless of the managers'
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,29 +11,29 @@ use skep::model::task::{Address, Task, TaskState};
 use super::truth::place;
 use super::{HEALED, World};
 
-/// So long behind the end of all faults a machine may still be without a session.
+/// How long after the last fault a host may still lack a session.
 const EXCUSED: Span = Span::from_secs(20);
 
-/// A container: its task and its machine. Where a majority was given up, a task may have one from
-/// before on another machine.
+/// A container, identified by task and host. After a forced new cluster, a task may also have an
+/// older container on another host.
 type Container = (TaskId, usize);
 
-/// The containers that run.
+/// The running containers.
 #[derive(Debug, Default)]
 pub(crate) struct Running {
-    /// The task of each, as its machine has it.
+    /// Each container's task, as stored on its host.
     all: BTreeMap<Container, Task>,
-    /// When each was seen first.
+    /// When each container was first seen.
     since: BTreeMap<Container, Time>,
-    /// What was looked at last: changes of containers, and of the cluster.
+    /// Counts container changes. `looked` holds the container and cluster counts at the last check.
     changes: u64,
     looked: (u64, u64),
-    /// Slots with two that are still excused, looked at again until they are not.
+    /// Slots with a tolerated duplicate, rechecked until it is gone or no longer tolerated.
     doubled: BTreeMap<(ServiceId, u64), Time>,
 }
 
 impl World {
-    /// Something was done to a machine's containers.
+    /// Updates the running set after a host's containers changed.
     pub(super) fn note_running(&mut self, machine: usize) {
         let running = &mut self.running;
         running.all.retain(|(_, of), _| *of != machine);
@@ -53,7 +53,7 @@ impl World {
     fn invariant_no_two_containers_share_an_address(&self) {
         let mut taken: BTreeMap<(u128, u32), TaskId> = BTreeMap::new();
         for ((id, machine), task) in &self.running.all {
-            // A node that was removed, or is no more, may still run what it is not asked for.
+            // A removed or replaced node may still run stale containers.
             let node = self.machines[*machine].id;
             if self.truth.store.node(node).is_none() || self.is_given_up(task, node) {
                 continue;
@@ -68,8 +68,8 @@ impl World {
         }
     }
 
-    /// Two containers run in a slot only while one of their machines is cut off from the leader, or
-    /// was a moment ago; never with `on-disconnect=stop`.
+    /// A slot runs two containers only while one of their hosts is, or recently was, partitioned
+    /// from the leader, and never with `on-disconnect=stop`.
     pub(super) fn invariant_one_container_runs_in_a_slot(&mut self) {
         let this = (self.running.changes, self.truth.changed);
         if self.running.looked == this && self.running.doubled.is_empty() {
@@ -103,7 +103,7 @@ impl World {
                 "invariant_never_two_with_on_disconnect_stop: {}",
                 self.doubles(&ids)
             );
-            // One that is told to stop has its grace for it.
+            // A container that was asked to stop still has its grace period.
             let wanted = ids.iter().filter(|id| self.is_wanted_to_run(**id));
             let wanted: Vec<Container> = wanted.copied().collect();
             let excused = ids.iter().any(|at| self.is_excused(at.1) || self.is_late(*at))
@@ -120,20 +120,21 @@ impl World {
         }
     }
 
-    /// Its slot was not taken away: a service that is scaled down and up makes a new task while the
-    /// one before still stops.
+    /// Whether the task's slot still exists. Scaling down and up creates a new task while the old
+    /// one is still stopping.
     fn is_of_a_living_slot(&self, id: TaskId) -> bool {
         self.truth.store.task(id).is_some_and(|task| task.desired < TaskState::Remove)
     }
 
-    /// The machine has no session with the leader, or has not had it for long; some time behind the
-    /// last fault that excuses nobody any more.
+    /// Whether the host has no session with the leader, or only a recent one. This stops being an
+    /// excuse some time after the last fault.
     fn is_excused(&self, machine: usize) -> bool {
         let is_over = !self.faults && !self.also.ruin && self.now > self.healed + EXCUSED;
         !is_over && self.session_for(machine).is_none_or(|span| span < HEALED)
     }
 
-    /// Whether the cluster wants this one to run; of one that it does not know its worker says so.
+    /// Whether the cluster wants this container running. For a task unknown to the cluster, the
+    /// worker decides.
     fn is_wanted_to_run(&self, (id, machine): Container) -> bool {
         let it = &self.machines[machine];
         match self.truth.store.task(id).filter(|task| task.node == Some(it.id)) {
@@ -142,14 +143,14 @@ impl World {
         }
     }
 
-    /// Nobody wants it any more, and it runs since a moment ago: its start was under way for long. It is
-    /// told to stop when no client is sent to it.
+    /// Whether the task is already removed and its container only just started because the start
+    /// was slow. It is stopped once no client is routed to it.
     fn is_late(&self, at: Container) -> bool {
         let since = self.running.since.get(&at).copied().unwrap_or_default();
         self.truth.store.task(at.0).is_none() && self.now.since(since) < HEALED
     }
 
-    /// One of the two takes the other one's place.
+    /// Whether one container is replacing the other in a rebalancing move.
     fn do_they_move(&self, service: ServiceId, ids: &[Container]) -> bool {
         let [(one, _), (other, _)] = ids else { return false };
         let store = &self.truth.store;
@@ -172,13 +173,13 @@ impl World {
         ids.iter().map(one).collect::<Vec<_>>().join("; ")
     }
 
-    /// Containers that run, for those who wait until all is well.
+    /// Whether the task has a running container.
     pub(super) fn runs(&self, id: TaskId) -> bool {
         self.running.all.range((id, 0)..=(id, usize::MAX)).next().is_some()
     }
 
-    /// The same, and it has had the time to be found well, if somebody looks at that: one that started again
-    /// after a power cut gets no clients before.
+    /// Like `runs`, but a task with a health check must also have had time to pass it. A task
+    /// restarted after power loss gets no traffic until then.
     pub(super) fn runs_well(&self, task: &Task) -> bool {
         let looked_at = task.spec.container.health.is_some();
         let since = self.running.since.range((task.id, 0)..=(task.id, usize::MAX)).next();

@@ -1,5 +1,5 @@
-//! What the session between a worker and the leader would be: one ordered stream each way, and
-//! pings.
+//! A model of the session between a worker and the leader: one ordered stream in each direction,
+//! and pings.
 
 use std::collections::VecDeque;
 
@@ -7,35 +7,35 @@ use skep::base::time::{Span, Time};
 use skep::logic::manager::io::{Assignments, Report};
 use skep::logic::mesh::Update;
 
-/// A segment that was lost is sent again after this long.
+/// Retransmission delay for a lost segment.
 pub(crate) const AGAIN: Span = Span::from_millis(200);
 
-/// What goes over a session.
+/// A session message.
 #[derive(Debug)]
 pub(crate) enum Word {
     Assign(Assignments),
     Mesh(Update),
     Report(Report),
     Ping(Time),
-    /// With the time that the ping had.
+    /// Echoes the ping's timestamp.
     Pong(Time),
 }
 
-/// One session. Its number is new each time: what is under way in an old one is lost.
+/// A session. Each has a unique number, and messages in flight in an old session are lost.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub number: u64,
     pub manager: usize,
-    /// Life of the manager's process.
+    /// Incarnation of the manager's process.
     pub life: u64,
-    /// How often that manager had stopped to lead: it ends no later than its leadership.
+    /// The manager's `reign` at the start. The session closes when that leadership ends.
     pub reign: u64,
-    /// On the way to the worker.
+    /// Messages in flight to the worker.
     pub down: VecDeque<Word>,
-    /// On the way to the manager.
+    /// Messages in flight to the manager.
     pub up: VecDeque<Word>,
-    /// When the worker's end heard of the manager.
+    /// When the worker last received a message.
     pub worker_heard: Time,
-    /// When the manager's end heard of the worker.
+    /// When the manager last received a message.
     pub manager_heard: Time,
 }

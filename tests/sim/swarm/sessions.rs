@@ -1,5 +1,5 @@
-//! Workers' sessions with the leader: how they begin, what goes over them, how they end, and what
-//! the leader concludes about who is silent.
+//! Simulates worker sessions with the leader: setup, message delivery, teardown and the leader's
+//! failure detection.
 
 use skep::base::id::NodeId;
 use skep::base::time::{Span, Time};
@@ -13,10 +13,10 @@ use super::session::{AGAIN, Session, Word};
 use super::{Event, World};
 use crate::trace::trace;
 
-/// Between two looks of a leader at who is silent.
+/// Interval of the leader's liveness checks.
 const EVIDENCE: Span = Span::from_millis(200);
 
-/// Between two tries of a worker to find the leader.
+/// Interval between a worker's attempts to find the leader.
 const RETRY: Span = Span::from_millis(300);
 
 impl World {
@@ -24,7 +24,7 @@ impl World {
         self.machines.iter().position(|it| it.id == id)
     }
 
-    /// Whether two machines hear each other.
+    /// Whether two hosts can reach each other in both directions.
     pub(super) fn both_hear(&self, a: usize, b: usize) -> bool {
         self.net.hears(a, b) && self.net.hears(b, a)
     }
@@ -33,7 +33,7 @@ impl World {
         self.machines[machine].is_up() && self.machines[machine].frozen <= self.now
     }
 
-    /// A worker looks for the leader.
+    /// Tries to connect a worker to the leader.
     pub(super) fn connect(&mut self, machine: usize, life: u64) {
         let it = &self.machines[machine];
         if it.life != life || !it.is_up() || it.session.is_some() {
@@ -43,7 +43,7 @@ impl World {
         if it.frozen > self.now {
             return self.queue.push(it.frozen, try_again);
         }
-        // It asks its own manager, or any; each names the leader that it knows.
+        // The worker asks its local manager, or a random one, for the current leader.
         let managers: Vec<usize> =
             (0..self.machines.len()).filter(|n| self.machines[*n].manager.is_some()).collect();
         if managers.is_empty() || !it.joined {
@@ -90,12 +90,12 @@ impl World {
         );
     }
 
-    /// Something for a worker, over its session with this manager.
+    /// Sends a message to a worker over its session with this manager.
     pub(super) fn say_down(&mut self, manager: usize, machine: usize, word: Word) {
         self.say(machine, Some(manager), word);
     }
 
-    /// Something for the leader, over the worker's session.
+    /// Sends a message to the leader over the worker's session.
     pub(super) fn say_up(&mut self, machine: usize, word: Word) {
         self.say(machine, None, word);
     }
@@ -116,7 +116,7 @@ impl World {
         }
     }
 
-    /// The head of a stream arrives, or is sent again.
+    /// Delivers the next message of a stream, or schedules its retransmission.
     pub(super) fn stream(&mut self, machine: usize, number: u64, up: bool) {
         let now = self.now;
         let Some(session) = &self.machines[machine].session else { return };
@@ -124,7 +124,7 @@ impl World {
             return;
         }
         let manager = session.manager;
-        // It leads anew: nothing of the old session is for it, or from it.
+        // The manager was elected again, so messages of the old session are dropped.
         if self.machines[manager].leads() && !self.is_led(session) {
             return;
         }
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    /// A worker pings, and looks whether the leader is silent.
+    /// Sends a worker's ping and checks whether the leader has timed out.
     pub(super) fn ping(&mut self, machine: usize, number: u64) {
         let Some(session) = &self.machines[machine].session else { return };
         if session.number != number {
@@ -214,7 +214,7 @@ impl World {
         self.after(PING, Event::Ping(machine, number));
     }
 
-    /// The session tells a node what it is to be: a manager or a worker.
+    /// Applies the role, manager or worker, that the session reports for the node.
     fn follow_role(&mut self, machine: usize, manager: usize) {
         let Some(leader) = &self.machines[manager].manager else { return };
         let it = &self.machines[machine];
@@ -241,13 +241,13 @@ impl World {
         }
     }
 
-    /// The manager still leads, and has since the session began.
+    /// Whether the manager has been the leader continuously since the session started.
     fn is_led(&self, session: &Session) -> bool {
         let it = &self.machines[session.manager];
         it.life == session.life && it.reign == session.reign && it.leads()
     }
 
-    /// A machine's manager ends, and its log goes.
+    /// Stops a host's manager and erases its log.
     pub(super) fn take_manager_away(&mut self, machine: usize) {
         trace!(self.now, "{machine} is no manager any more");
         let fsync = self.fsync;
@@ -261,7 +261,7 @@ impl World {
         self.machines[machine].note_deadline(now);
     }
 
-    /// The worker's end of a session is over.
+    /// Closes the worker's side of a session.
     pub(super) fn lose_session(&mut self, machine: usize) {
         let Some(session) = self.machines[machine].session.take() else { return };
         trace!(self.now, "{machine} loses session {}", session.number);
@@ -276,20 +276,20 @@ impl World {
         }
     }
 
-    /// A manager does not lead any more: its sessions end.
+    /// Closes the sessions of a manager that lost leadership.
     pub(super) fn close_sessions_of(&mut self, manager: usize) {
         self.machines[manager].reign += 1;
         self.machines[manager].membership = Membership::default();
         for machine in 0..self.machines.len() {
             let session = self.machines[machine].session.as_ref();
             if let Some(session) = session.filter(|session| session.manager == manager) {
-                // The worker's end notices with its next ping.
+                // The worker detects the closure at its next ping.
                 self.after(Span::from_millis(5), Event::Ping(machine, session.number));
             }
         }
     }
 
-    /// A manager leads: it looks at who is there. What its gossip knows it knows at once.
+    /// Starts a new leader's liveness checks. Its gossip state is available immediately.
     pub(super) fn begin_evidence(&mut self, manager: usize) {
         for machine in 0..self.machines.len() {
             self.watch(manager, machine);
@@ -298,7 +298,8 @@ impl World {
         self.after(EVIDENCE, Event::Evidence(manager, life));
     }
 
-    /// What the kernel of a machine says to a manager; from when it has joined it is watched.
+    /// Feeds a host's kernel and gossip liveness signals to a manager. A host is watched once it
+    /// has joined.
     fn watch(&mut self, manager: usize, machine: usize) {
         let now = self.now;
         let (node, joined) = (self.machines[machine].id, self.machines[machine].joined);
@@ -313,7 +314,7 @@ impl World {
         }
     }
 
-    /// A leader looks at who is silent.
+    /// Runs one of the leader's liveness checks.
     pub(super) fn evidence(&mut self, manager: usize, life: u64) {
         let it = &self.machines[manager];
         if it.life != life || !it.leads() {
@@ -333,7 +334,7 @@ impl World {
             }
         }
         let judged = self.machines[manager].membership.judge(now);
-        // Before the leader decides anything on it.
+        // Record this before the leader acts on the result.
         for machine in 0..self.machines.len() {
             if !self.machines[manager].membership.is_ready(self.machines[machine].id) {
                 self.machines[machine].doubted = Some(now);
@@ -341,7 +342,7 @@ impl World {
         }
         for (node, state) in judged {
             let Some(machine) = self.at(node) else {
-                // Its machine came back as another node.
+                // The host was replaced by a node with a new id.
                 self.machines[manager].membership.forget(node);
                 continue;
             };
@@ -354,8 +355,8 @@ impl World {
         self.after(EVIDENCE, again);
     }
 
-    /// For how long this machine has had a session with nobody in doubt of it; `None` while it has
-    /// none.
+    /// How long this host has had a session without being considered not ready. `None` without a
+    /// session.
     pub(super) fn session_for(&self, machine: usize) -> Option<Span> {
         self.machines[machine].undoubted_for(self.now)
     }

@@ -1,4 +1,4 @@
-//! Whether the swarm is as it should be, and what it looks like when it is not.
+//! Convergence checks for the swarm, and a state dump for failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use skep::model::task::{Task, TaskState};
 
 use super::World;
 
-/// Its tasks run on until they are told to stop.
+/// Whether the service's tasks run until they are stopped.
 pub(super) fn is_steady(service: &Service) -> bool {
     let image = service.spec.task.container.image.as_str();
     matches!(image, "run" | "stubborn" | "well") && !service.spec.mode.is_job()
@@ -24,7 +24,7 @@ fn is_updating(service: &Service) -> bool {
     matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted))
 }
 
-/// Whether a service may run on a node, by its constraint.
+/// Whether a node satisfies the service's constraints.
 pub(super) fn fits(service: &Service, node: &Node) -> bool {
     let zone = node.spec.labels.get("zone").map_or("", String::as_str);
     let asks = &service.spec.task.placement.constraints;
@@ -32,7 +32,8 @@ pub(super) fn fits(service: &Service, node: &Node) -> bool {
 }
 
 impl World {
-    /// One leader, all managers of one mind, every worker in a session, every slot that can run does.
+    /// Whether there is one leader, all managers agree, every worker has a session, and every
+    /// runnable slot is running.
     pub(super) fn is_settled(&self) -> bool {
         self.clients_are_done()
             && self.managers_agree()
@@ -74,7 +75,7 @@ impl World {
         if !(ends || matches!(image, "run" | "stubborn" | "well")) {
             return true;
         }
-        // An update that failed stays where it is, a mix of old and new.
+        // A failed update stays paused with a mix of old and new tasks.
         if self.is_update_paused(service) || self.is_kept_from_its_data(service) {
             return true;
         }
@@ -95,7 +96,8 @@ impl World {
                 _ => fitting.into_iter().all(on),
             };
         }
-        // What an update that waits for a node has not come to runs on, also where the new one may not.
+        // While an update waits for a node, old tasks keep running, even on nodes that the new spec
+        // excludes.
         let left = |task: &Task| {
             is_updating(service)
                 && task.spec_version != service.spec_version
@@ -110,9 +112,9 @@ impl World {
             Mode::Replicated { replicas } => replicas,
             _ => fits,
         };
-        // Of those that publish on their own node, a node takes one.
+        // With a host-mode port, each node runs at most one task.
         let host = service.ports.iter().any(|port| port.mode == PublishMode::Host);
-        // With more tasks than nodes an update may wait at one that had no place before either.
+        // With more tasks than nodes, an update may wait on a task that was already unschedulable.
         let full = host && wanted > fits;
         let good = tasks().filter(|task| {
             task.desired == TaskState::Running
@@ -125,7 +127,7 @@ impl World {
         good == wanted || (host && good < wanted && good == wanted.min(fits))
     }
 
-    /// Each node's proxy knows exactly the tasks of each published service that run and are wanted.
+    /// Whether each node's proxy has exactly the running, desired tasks of each published service.
     pub(super) fn tables_are_right(&self) -> bool {
         let store = &self.truth.store;
         let known = store.services().filter(|it| self.is_service_settled(it) && is_steady(it));
@@ -137,7 +139,7 @@ impl World {
             let tasks = store.tasks_of_service(service.id).filter(serve);
             let serving: BTreeMap<TaskId, NodeId> =
                 tasks.filter_map(|task| Some((task.id, task.node?))).collect();
-            // What an update has not come to may still be on its way back after a power cut.
+            // A task that the update has not reached may still be restarting after a power loss.
             let unfinished = is_updating(service) || self.is_update_paused(service);
             if unfinished && !serving.keys().all(|id| self.runs(*id)) {
                 return true;
@@ -157,8 +159,8 @@ impl World {
         })
     }
 
-    /// Each node with a task on this network leads it to exactly the service's tasks, by address and by
-    /// both names.
+    /// Whether each node with a task on this network resolves the service to exactly its tasks, by
+    /// VIP and by both DNS names.
     fn is_found(
         &self,
         service: &Service,
@@ -170,7 +172,8 @@ impl World {
             task.addresses.iter().find(|it| it.network == network).map(|it| it.address)
         };
         let on = |task: &Task| at(task).is_some();
-        // An update to other networks may wait for a node, and what it replaces is on the ones before.
+        // An update that changes networks may wait for a node, so old tasks can still be on the old
+        // networks.
         let there = |id: &TaskId| self.truth.store.task(*id).is_some_and(|task| on(task));
         let serving: BTreeMap<TaskId, NodeId> =
             serving.iter().filter(|(id, _)| there(id)).map(|(id, node)| (*id, *node)).collect();
@@ -192,7 +195,7 @@ impl World {
         })
     }
 
-    /// What is never well does not count as running, whatever became of the daemon that looked at it.
+    /// A task that is never healthy must not be reported as running, even across daemon restarts.
     fn nothing_sick_serves(&self) -> bool {
         let sick = |task: &Task| task.spec.container.image == "sick";
         let mut tasks = self.truth.store.tasks().filter(|task| sick(task));
@@ -225,7 +228,7 @@ impl World {
         self.invariant_what_was_refused_changes_nothing();
     }
 
-    /// With nothing to do nothing is written and nothing is decided: only heartbeats and pings.
+    /// An idle cluster writes and commits nothing. It only exchanges heartbeats and pings.
     pub(super) fn invariant_idle_is_silent(&mut self) {
         self.until(self.now + Span::from_secs(60), |_| false);
         let writes = |world: &Self| world.machines.iter().map(|it| it.disk.writes).sum::<u64>();

@@ -1,5 +1,5 @@
-//! What is true of the cluster: every entry that a manager held for committed, applied once to a
-//! store of the simulator's own, and what must hold of it.
+//! The reference history and its invariants. Every entry that any manager committed is applied once
+//! to the simulator's own store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use skep::model::object::{Object, ObjectId};
 use skep::model::service::{Mode, PublishMode, Service, UpdateOrder};
 use skep::model::task::{Task, TaskState};
 
-/// Of so many states one is compared between the managers.
+/// Managers' store hashes are compared at every index divisible by this.
 const HASH_EACH: u64 = 16;
 
-/// The cluster as the simulator knows it.
+/// The simulator's reference state of the cluster.
 #[derive(Default)]
 pub(crate) struct Truth {
     pub store: Store,
     /// Last committed index and its term.
     pub last: (u64, u64),
-    /// Terms of the committed entries from index 1, and hashes of what they hold.
+    /// Term and payload hash of each committed entry, from index 1.
     entries: Vec<(u64, u64)>,
     /// The entries themselves.
     history: Vec<Entry>,
@@ -31,11 +31,12 @@ pub(crate) struct Truth {
     /// Where each request was applied.
     pub applied: BTreeMap<RequestId, (u64, ApplyResult)>,
     tasks: BTreeMap<TaskId, (TaskState, TaskState)>,
-    /// Nodes that were shaky when an entry (index, term) that is not committed was first written.
+    /// For each uncommitted entry (index, term), the nodes that were unstable when it was first
+    /// written.
     proposed: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
-    /// Tasks were to be moved for the sake of the spread once.
+    /// Rebalancing was enabled at some point.
     pub moves: bool,
-    /// Changed since it was looked at.
+    /// Change counter, used to skip repeated checks.
     pub changed: u64,
 }
 
@@ -54,7 +55,7 @@ fn hash_of(entry: &Entry) -> u64 {
     }
 }
 
-/// What an entry does to tasks and services, for a trace.
+/// Summarizes an entry's changes to tasks and services for the trace.
 pub(super) fn brief(entry: &Entry) -> String {
     let Payload::Command(data) = &entry.payload else { return "no command".to_owned() };
     let changes = codec::decode_entry(data).expect("a committed entry can be read").changes;
@@ -71,15 +72,15 @@ pub(super) fn brief(entry: &Entry) -> String {
 }
 
 impl Truth {
-    /// A manager writes this entry, perhaps the first to do so.
+    /// Records the unstable nodes if this is the first write of the entry.
     pub(crate) fn note_proposed(&mut self, entry: &Entry, shaky: &BTreeSet<NodeId>) {
         if entry.index > self.last.0 {
             self.proposed.entry((entry.index, entry.term)).or_insert_with(|| shaky.clone());
         }
     }
 
-    /// A manager holds this entry for committed. `shaky` tells the nodes that are not, or were not a
-    /// moment ago, in a session with the leader.
+    /// Checks an entry that a manager has committed. `shaky` identifies nodes that have, or
+    /// recently had, no session with the leader.
     pub(crate) fn invariant_committed_entries_never_change(
         &mut self,
         entry: &Entry,
@@ -97,8 +98,8 @@ impl Truth {
         self.entries.push(this);
         self.history.push(entry.clone());
         self.last = (entry.index, entry.term);
-        // A disk that stalls may commit late what was decided while a node was away, and what ends
-        // that behind it.
+        // A stalled disk may delay the commit of a decision made while a node was away, and of the
+        // later entry that corrects it.
         let then = self.proposed.remove(&(entry.index, entry.term)).unwrap_or_default();
         self.proposed.retain(|(index, _), _| *index > entry.index);
         self.apply(entry, &|node| then.contains(&node) || shaky(node));
@@ -107,13 +108,13 @@ impl Truth {
         }
     }
 
-    /// Whether this is what was committed at its index.
+    /// Whether `entry` matches the entry committed at its index.
     pub(crate) fn holds(&self, entry: &Entry) -> bool {
         let at = usize::try_from(entry.index).unwrap() - 1;
         self.entries.get(at) == Some(&(entry.term, hash_of(entry)))
     }
 
-    /// From here on only the first `held` entries are true; what was so far is given back.
+    /// Truncates the history to its first `held` entries and returns the previous history.
     pub(crate) fn fork(&mut self, held: u64) -> Self {
         let mut new = Self::default();
         for entry in &self.history[..usize::try_from(held).unwrap()] {
@@ -206,14 +207,15 @@ impl Truth {
             if let Some(Lease::Task(other)) = before.lease(network, address)
                 && other != task.id
             {
-                // One entry may hand an address on: then the other one has let go of it.
+                // An entry may transfer an address, in which case the previous owner has released
+                // it.
                 let holds = self.store.task(other).is_some_and(|it| it.addresses.contains(lease));
                 let id = task.id;
                 assert!(!holds, "invariant_no_address_is_leased_twice: {address} {other} {id}");
             }
             let taken = self.store.services().find(|service| service.vips.contains(lease));
             assert!(taken.is_none(), "invariant_no_vip_is_a_tasks_address: {address}");
-            // Nor may it live on in a network that is gone.
+            // The address must also not be in use on a removed network.
             let lives = |other: &&Arc<Task>| {
                 other.id != task.id && other.addresses.iter().any(|it| it.address == address)
             };
@@ -222,8 +224,9 @@ impl Truth {
         }
     }
 
-    /// In a slot one unfinished, up-to-date task is wanted; two only where one of them was on a node
-    /// that was not heard of when that was decided, a start-first update is under way, or one moves.
+    /// A slot has one unfinished, up-to-date task with desired state running. Two are allowed only
+    /// if one was on an unreachable node when that was decided, during a start-first update, or
+    /// during a rebalancing move.
     fn invariant_one_wanted_per_slot(&self, task: &Task, shaky: &dyn Fn(NodeId) -> bool) {
         if !is_wanted(task) {
             return;
@@ -252,7 +255,7 @@ impl Truth {
         previous.and_then(|spec| spec.update).is_some_and(|it| it.order == UpdateOrder::StartFirst)
     }
 
-    /// No two services publish one port, none has an address of another.
+    /// No two services share a published port or a VIP.
     fn invariant_no_port_or_vip_twice(&self, service: &Service) {
         for other in self.store.services().filter(|other| other.id != service.id) {
             for port in service.ports.iter().filter(|port| port.mode == PublishMode::Ingress) {
@@ -273,17 +276,17 @@ impl Truth {
         }
     }
 
-    /// A task's record goes only when it has ended, was told to, or never had a node.
+    /// A task is deleted only if it has terminated, was asked to stop, or has no node.
     fn invariant_no_task_is_lost(&self, id: TaskId, before: &Store) {
         let Some(task) = before.task(id) else { return };
         let gone = task.node.is_none_or(|node| self.store.node(node).is_none());
         let ended = task.status.state.is_terminal() || task.desired > TaskState::Running;
-        // Before it is assigned no worker knows of it.
+        // No worker knows a task before it is assigned.
         let ended = ended || task.status.state < TaskState::Assigned;
         assert!(gone || ended, "invariant_no_task_is_lost: {}", shown(task));
     }
 
-    /// At one index all managers hold the same.
+    /// All managers have the same state at the same index.
     pub(crate) fn invariant_same_index_same_state(&self, store: &Store) {
         if let Some(hash) = self.hashes.get(&store.index()) {
             let index = store.index();
@@ -291,7 +294,7 @@ impl Truth {
         }
     }
 
-    /// In the end, when all have applied the same.
+    /// The final comparison, after all managers have applied the same entries.
     pub(crate) fn invariant_all_end_the_same(&self, store: &Store) {
         if store.index() == self.store.index() {
             assert_eq!(store.hash(), self.store.hash(), "invariant_same_index_same_state: end");
@@ -309,7 +312,7 @@ impl Truth {
     }
 }
 
-/// A task in a line.
+/// Formats a task on one line.
 fn shown(task: &Task) -> String {
     format!(
         "{}.{} {} on {:?} of spec {} wanted {:?} is {:?}",
@@ -323,12 +326,12 @@ fn shown(task: &Task) -> String {
     )
 }
 
-/// It is wanted running and may still do so.
+/// Whether the task's desired state is running and it has not terminated.
 pub(crate) fn is_wanted(task: &Task) -> bool {
     task.desired == TaskState::Running && !task.status.state.is_terminal()
 }
 
-/// A task's place in its service: its slot, or its node.
+/// A task's position in its service: its slot, or its node for global modes.
 pub(crate) fn place(service: &Service, task: &Task) -> (ServiceId, u64, Option<NodeId>) {
     match service.spec.mode {
         Mode::Replicated { .. } | Mode::ReplicatedJob { .. } => (service.id, task.slot, None),

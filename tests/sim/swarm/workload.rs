@@ -1,4 +1,4 @@
-//! What clients ask for: every action of the API, on whatever is there.
+//! Generates the client workload: every API operation, applied to random existing objects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,10 +34,10 @@ const IMAGES: [&str; 13] = [
     "sick",
 ];
 
-/// Images of jobs: most come to an end.
+/// Images for jobs. Most exit successfully.
 const JOB_IMAGES: [&str; 5] = ["exit-0-700", "exit-0-700", "exit-0-15000", "exit-1-700", "noimage"];
 
-/// Most services at a time.
+/// Maximum number of services at a time.
 const SERVICES_MAX: usize = 6;
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
         all.get(at).cloned()
     }
 
-    /// What a client asks for next.
+    /// Picks a client's next command.
     pub(super) fn next_command(&mut self, client: usize) -> Option<Command> {
         if !self.faults {
             return self.tidy_up(client);
@@ -115,16 +115,16 @@ impl World {
         if self.rng.one_in(4) {
             spec.endpoint.ports.iter_mut().for_each(|port| port.mode = PublishMode::Host);
         }
-        // No draw, so that earlier seeds stay what they were.
+        // Avoids a random draw, so that existing seeds keep their runs.
         if spec.endpoint.ports.is_empty() && self.requests.is_multiple_of(3) {
             spec.endpoint.mode = EndpointMode::Dnsrr;
         }
-        // Where tasks are moved, each node is to have as many.
+        // The rebalancing checks expect an even spread per node, not per zone.
         if self.late.one_in(3) && !self.also.moves {
             spec.task.placement.spread = vec!["node.labels.zone".to_owned()];
         }
         if self.late.one_in(3) {
-            // There is always room for that, unless what is gone is still counted.
+            // This reservation always fits, unless removed tasks are still counted.
             (spec.task.resources.reserve_memory_bytes, spec.task.resources.reserve_nano_cpus) =
                 (64 << 20, 60_000_000);
         }
@@ -159,7 +159,8 @@ impl World {
         Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
     }
 
-    /// How many ended tasks a slot keeps; no draw, so that earlier seeds stay what they were.
+    /// Changes the task history limit without a random draw, so that existing seeds keep their
+    /// runs.
     fn change_history(&mut self) -> Option<Command> {
         let cluster = self.truth.store.cluster()?;
         let mut spec = cluster.spec();
@@ -227,7 +228,7 @@ impl World {
         Some(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
     }
 
-    /// A manager becomes a worker, or one that was is a manager again.
+    /// Demotes a manager or promotes a former one.
     fn change_role(&mut self) -> Option<Command> {
         let node = self.any_node()?;
         let is_machine = self.machines.iter().any(|it| it.id == node.id && it.can_manage);
@@ -248,7 +249,7 @@ impl World {
         self.machines.iter().filter(|it| it.is_manager).count()
     }
 
-    /// A node whose machine came back as another one is demoted, then removed.
+    /// Demotes and then removes a node whose host was replaced.
     fn old_node(&self) -> Option<Command> {
         let known = |id| self.machines.iter().any(|it| it.id == id);
         let node = self.truth.store.nodes().find(|node| !known(node.id))?;
@@ -259,7 +260,7 @@ impl World {
         Some(Command::RemoveNode { id: node.id, force: true })
     }
 
-    /// Networks that users have made.
+    /// User-created networks.
     fn networks(&self) -> Vec<NetworkId> {
         let all = self.truth.store.networks();
         all.filter(|it| it.name.starts_with('n')).map(|it| it.id).collect()
@@ -273,7 +274,7 @@ impl World {
         networks.get(at).map(attach).into_iter().collect()
     }
 
-    /// One is made, of a subnet that another one had, perhaps, or one goes.
+    /// Creates a network, possibly with a previously used subnet, or removes one.
     fn change_networks(&mut self) -> Option<Command> {
         if self.rng.one_in(2) {
             let networks = self.networks();
@@ -299,7 +300,7 @@ impl World {
         }
     }
 
-    /// Other labels for a secret or a config that is there.
+    /// Changes the labels of an existing secret or config.
     fn label_payload(&mut self) -> Option<Command> {
         let labels = BTreeMap::from([("at".to_owned(), self.requests.to_string())]);
         let secrets: Vec<_> =
@@ -338,8 +339,8 @@ impl World {
         }
     }
 
-    /// Faults are over: every node is active again, nodes that are no more are removed, and when all
-    /// is to go every service is.
+    /// Cleans up after faults stop: reactivates all nodes, removes replaced nodes and, in the
+    /// removal phase, removes every service.
     fn tidy_up(&mut self, client: usize) -> Option<Command> {
         if client != 0 {
             return None;
@@ -378,7 +379,7 @@ impl World {
                 .all(|node| known(node.id) && node.spec.availability == Availability::Active)
     }
 
-    /// A command of a machine that joins.
+    /// The command that adds a joining host.
     pub(super) fn join_command(&self, machine: usize) -> Command {
         let it = &self.machines[machine];
         Command::AddNode {
@@ -398,7 +399,7 @@ fn update(service: &Service, change: impl FnOnce(&mut ServiceSpec)) -> Command {
     Command::UpdateService { id: service.id, version: service.meta.version, spec }
 }
 
-/// The health check of those that have one.
+/// The health check for images that have one.
 fn health(image: &str) -> Option<Health> {
     let check = Health {
         test: vec!["CMD".to_owned(), "look".to_owned()],
