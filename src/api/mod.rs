@@ -66,16 +66,10 @@ pub(crate) struct Api {
 pub enum StartError {
     /// Binding the public socket failed.
     #[error("listening for API clients at {path}")]
-    Listen {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Listen { path: PathBuf, source: io::Error },
     /// Setting up the internal socket failed.
     #[error("setting up the API server at {path}")]
-    Internal {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Internal { path: PathBuf, source: io::Error },
     /// Spawning a thread failed.
     #[error("starting a thread of the API")]
     Thread(#[source] io::Error),

@@ -38,10 +38,7 @@ pub enum BadUnit {
     MissingUnit(String),
     /// A unit that Go does not know.
     #[error("time: unknown unit \"{unit}\" in duration \"{text}\"")]
-    UnknownUnit {
-        unit: String,
-        text: String,
-    },
+    UnknownUnit { unit: String, text: String },
     /// A negative duration where none is allowed.
     #[error("duration cannot be negative")]
     NegativeDuration,

@@ -11,27 +11,20 @@ use super::machine::DATA_ROOT_DEFAULT;
 pub enum CliError {
     /// An error response from the daemon.
     #[error("Error response from daemon: {message}")]
-    Daemon {
-        status: u16,
-        message: String,
-    },
+    Daemon { status: u16, message: String },
     /// No daemon is listening on the socket.
     #[error(
         "Cannot connect to the skep daemon at {host}. Is the daemon running?\n\
          {}, or name another socket with -H or SKEP_HOST.",
         how_to_start(.host)
     )]
-    NotRunning {
-        host: String,
-    },
+    NotRunning { host: String },
     /// The socket may not be opened by this user.
     #[error(
         "permission denied while trying to connect to the skep daemon socket at {host}\n\
          Run the command with sudo, or join the group that owns the socket."
     )]
-    Permission {
-        host: String,
-    },
+    Permission { host: String },
     /// The host has an unsupported form.
     #[error("unable to parse docker host `{0}`: only unix:///PATH is supported")]
     BadHost(String),
@@ -57,10 +50,7 @@ pub enum CliError {
     Template(#[from] super::template::TemplateError),
     /// Opening a local file failed.
     #[error("open {path}: {}", words(.source))]
-    File {
-        path: String,
-        source: io::Error,
-    },
+    File { path: String, source: io::Error },
     /// Writing to standard output or error failed.
     #[error("write to standard output: {0}")]
     Output(#[source] io::Error),

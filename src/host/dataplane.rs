@@ -60,10 +60,7 @@ pub struct DataplaneConfig {
 pub enum DataplaneError {
     /// The program cannot be run.
     #[error("cannot run {binary} to start the proxy")]
-    Run {
-        binary: PathBuf,
-        source: std::io::Error,
-    },
+    Run { binary: PathBuf, source: std::io::Error },
     /// The proxy exited during startup.
     #[error("the proxy did not start: {0}")]
     Start(String),

@@ -49,9 +49,7 @@ pub enum InstalledError {
         "the daemon (process {pid}) was started by hand or by a service manager that skep does not \
          know: stop it there first"
     )]
-    Foreign {
-        pid: u32,
-    },
+    Foreign { pid: u32 },
     /// The daemon cannot be stopped.
     #[error("cannot end the daemon (process {pid})")]
     End {

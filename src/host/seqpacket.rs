@@ -34,27 +34,16 @@ const SEND_BUFFER_BYTES: usize = 8 * PACKET_BYTES_MAX;
 pub enum ControlError {
     /// The path does not fit into a socket address or is not reachable.
     #[error("cannot use the control socket {path}")]
-    Path {
-        path: PathBuf,
-        source: Errno,
-    },
+    Path { path: PathBuf, source: Errno },
     /// Nothing is listening on the socket.
     #[error("nobody listens on the control socket {path}")]
-    Nobody {
-        path: PathBuf,
-        source: Errno,
-    },
+    Nobody { path: PathBuf, source: Errno },
     /// The peer runs as another user.
     #[error("the control socket's other side runs as user {uid}; it is not listened to")]
-    Stranger {
-        uid: u32,
-    },
+    Stranger { uid: u32 },
     /// A system call failed.
     #[error("cannot {doing} on the control socket")]
-    Io {
-        doing: &'static str,
-        source: Errno,
-    },
+    Io { doing: &'static str, source: Errno },
     /// The peer disconnected.
     #[error("the other side of the control socket is gone")]
     Gone,
@@ -202,7 +191,7 @@ impl Channel {
     /// Sends, blocking until the deadline if necessary.
     ///
     /// # Errors
-    /// [`ControlError::Late`] at `deadline`.
+    /// [`ControlError::Late`] at `until`.
     pub fn send(&self, message: &Message, until: Deadline) -> Result<(), ControlError> {
         self.send_beside(message, &[], until)
     }
@@ -210,7 +199,7 @@ impl Channel {
     /// Like `send`, and also passes descriptors.
     ///
     /// # Errors
-    /// [`ControlError::Late`] at `deadline`.
+    /// [`ControlError::Late`] at `until`.
     pub fn send_beside(
         &self,
         message: &Message,
@@ -226,7 +215,7 @@ impl Channel {
     /// Waits for a message.
     ///
     /// # Errors
-    /// [`ControlError::Late`] at `deadline`.
+    /// [`ControlError::Late`] at `until`.
     pub fn recv(&self, until: Deadline) -> Result<Received, ControlError> {
         loop {
             if let Some(received) = self.try_recv()? {

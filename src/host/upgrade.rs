@@ -52,10 +52,7 @@ pub enum UpgradeError {
     },
     /// The file is not skep, or is built for another architecture.
     #[error("{path} is no skep for this machine: {why}", path = .path.display())]
-    NotSkep {
-        path: PathBuf,
-        why: String,
-    },
+    NotSkep { path: PathBuf, why: String },
     /// The binary cannot read this node's data.
     #[error(
         "skep {version} supports only feature level {supported}, but this node has data of level \

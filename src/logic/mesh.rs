@@ -44,10 +44,7 @@ pub enum Key {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fact {
     /// A node's address.
-    Node {
-        node: NodeId,
-        address: IpAddr,
-    },
+    Node { node: NodeId, address: IpAddr },
     /// A service on a network.
     Service {
         network: NetworkId,

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_is_frozen() {
+    fn record_format_is_stable() {
         let record = Dispatcher { heartbeat: Span::from_secs(30) };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -92,16 +92,11 @@ impl ServiceSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
     /// A fixed number of tasks.
-    Replicated {
-        replicas: u64,
-    },
+    Replicated { replicas: u64 },
     /// One task on every eligible node.
     Global,
     /// Run to completion: `total` times, `max_concurrent` at once.
-    ReplicatedJob {
-        max_concurrent: u64,
-        total: u64,
-    },
+    ReplicatedJob { max_concurrent: u64, total: u64 },
     /// Run to completion once on every eligible node.
     GlobalJob,
 }

@@ -189,24 +189,13 @@ pub struct Frame<'a> {
 pub enum WireError {
     /// The input is shorter than the header or the declared length.
     #[error("cut short: {need} bytes are needed, {have} are there")]
-    Short {
-        need: usize,
-        have: usize,
-    },
+    Short { need: usize, have: usize },
     /// The payload exceeds the limit, when encoding or decoding.
     #[error("kind {} version {version} has {length} bytes, the limit is {limit}", kind.0)]
-    TooLong {
-        kind: Kind,
-        version: u16,
-        length: usize,
-        limit: usize,
-    },
+    TooLong { kind: Kind, version: u16, length: usize, limit: usize },
     /// The reader does not know this kind or version.
     #[error("kind {} version {version} is not known here", kind.0)]
-    Unknown {
-        kind: Kind,
-        version: u16,
-    },
+    Unknown { kind: Kind, version: u16 },
     /// The value uses a feature that its reader does not support.
     #[error(
         "the data needs feature level {needed}, but its reader supports only level \
@@ -220,10 +209,7 @@ pub enum WireError {
     },
     /// The payload does not match the layout of its kind and version.
     #[error("kind {} version {version} does not have its shape", kind.0)]
-    Shape {
-        kind: Kind,
-        version: u16,
-    },
+    Shape { kind: Kind, version: u16 },
 }
 
 /// Appends one frame for local storage to `out`; leaves `out` as it was on an error. Advisory fields

@@ -365,7 +365,7 @@ fn host_gateway_and_internal_network_host_port_work() {
 }
 
 #[test]
-fn clients_notice_nothing_of_an_update() {
+fn rolling_update_causes_no_client_errors() {
     let node = Node::swarm();
     let create = ["service", "create", "-q", "--name", "web", "--replicas", "2", "-p", "8080:80"];
     // A task that has just started may not be listening yet. The delay keeps the other one running

@@ -31,14 +31,10 @@ pub enum KeyError {
     Io(#[from] IoFailed),
     /// A log exists but its key file does not.
     #[error("{} is missing, and the log beside it cannot be read without it (put it back from a copy; or, where other managers run, move the data root away and join again)", path.display())]
-    Missing {
-        path: PathBuf,
-    },
+    Missing { path: PathBuf },
     /// The key is encrypted and no available secret decrypts it.
     #[error("{} is sealed, and node/vault does not hold what opens it (put both back from one copy; or, where other managers run, move the data root away and join again)", path.display())]
-    Sealed {
-        path: PathBuf,
-    },
+    Sealed { path: PathBuf },
 }
 
 /// Loads the plaintext log key in `dir`, or creates it durably before any record needs it.

@@ -39,10 +39,7 @@ pub enum LedgerError {
     },
     /// The file is corrupt.
     #[error("{} is damaged ({what})", path.display())]
-    Damaged {
-        path: PathBuf,
-        what: &'static str,
-    },
+    Damaged { path: PathBuf, what: &'static str },
     /// The file is intact, but has an unexpected kind, version or payload.
     #[error("{} cannot be used by this release", path.display())]
     Decode {

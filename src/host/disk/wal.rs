@@ -49,9 +49,7 @@ pub enum WalError {
     },
     /// An earlier fsync failed.
     #[error("the log {} is closed: the disk failed to keep what was written (look for I/O errors in dmesg, then restart skep)", dir.display())]
-    Poisoned {
-        dir: PathBuf,
-    },
+    Poisoned { dir: PathBuf },
     /// A file is corrupt.
     #[error("{} is damaged at byte {offset} ({})", path.display(), REPAIR)]
     Damaged {
@@ -70,10 +68,7 @@ pub enum WalError {
     },
     /// A segment is missing.
     #[error("{} is missing a part of the log: segment {sequence} ({})", dir.display(), REPAIR)]
-    Missing {
-        dir: PathBuf,
-        sequence: u64,
-    },
+    Missing { dir: PathBuf, sequence: u64 },
     /// No intact snapshot connects to the start of the log.
     #[error("the log in {} begins behind index {floor}, and no whole snapshot reaches it ({})", dir.display(), REPAIR)]
     Unreached {
@@ -86,11 +81,7 @@ pub enum WalError {
     },
     /// The log ends before its commit index.
     #[error("the log in {} ends at index {last}, but {committed} were committed ({})", dir.display(), REPAIR)]
-    Lost {
-        dir: PathBuf,
-        last: u64,
-        committed: u64,
-    },
+    Lost { dir: PathBuf, last: u64, committed: u64 },
     /// The caller's records do not follow what is in the log.
     #[error("record {place} of this append does not follow the log, which ends at index {last}")]
     OutOfOrder {

@@ -39,9 +39,7 @@ pub enum ErrorKind {
 pub enum ImageError {
     /// No local image has this name or id.
     #[error("No such image: {name}")]
-    NotFound {
-        name: String,
-    },
+    NotFound { name: String },
     /// The id prefix matches several images.
     #[error("image id prefix {prefix} is ambiguous: it matches {matches}")]
     Ambiguous {
@@ -57,9 +55,7 @@ pub enum ImageError {
     Reference(#[from] BadReference),
     /// The registry does not have the tag or digest.
     #[error("manifest for {name} not found: manifest unknown: manifest unknown")]
-    ManifestUnknown {
-        name: String,
-    },
+    ManifestUnknown { name: String },
     /// The repository does not exist, or access is denied.
     #[error(
         "pull access denied for {repository}, repository does not exist or may require \
@@ -77,9 +73,7 @@ pub enum ImageError {
     },
     /// The index has no manifest for this host's platform.
     #[error("no matching manifest for {platform} in the manifest list entries")]
-    NoPlatform {
-        platform: String,
-    },
+    NoPlatform { platform: String },
     /// The named image is for a different platform than requested.
     #[error(
         "image with reference {name} was found but its platform ({is}) does not match the specified \
@@ -199,10 +193,7 @@ pub enum ImageError {
     },
     /// A store file is corrupt and has no good copy.
     #[error("{path} is damaged: {why}", path = path.display())]
-    Damaged {
-        path: PathBuf,
-        why: String,
-    },
+    Damaged { path: PathBuf, why: String },
     /// A state file is from another release, or a value cannot be encoded.
     #[error(transparent)]
     State(LedgerError),

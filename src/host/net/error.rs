@@ -49,10 +49,7 @@ pub enum NetError {
         "the address {address} of task {task} is in use on another link of this machine (see: ip \
          route get {address})"
     )]
-    AddressTaken {
-        task: TaskId,
-        address: Ipv4Addr,
-    },
+    AddressTaken { task: TaskId, address: Ipv4Addr },
     /// Another task's interface has the same name.
     #[error("the link {link} of task {task} belongs to {owner:?}")]
     LinkTaken {
@@ -63,10 +60,7 @@ pub enum NetError {
     },
     /// The caller gave no address, too many, or one outside its subnet.
     #[error("task {task} has {detail}")]
-    BadTask {
-        task: TaskId,
-        detail: String,
-    },
+    BadTask { task: TaskId, detail: String },
     /// Cannot spawn the thread that monitors the nft table.
     #[error("cannot start the thread that keeps the packet rules")]
     Watch(#[source] io::Error),

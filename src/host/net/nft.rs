@@ -31,10 +31,7 @@ pub enum NftError {
     },
     /// The program timed out and was killed.
     #[error("nft did not {doing} within {} s and was killed", .limit.as_secs())]
-    Late {
-        doing: String,
-        limit: Duration,
-    },
+    Late { doing: String, limit: Duration },
     /// The kernel lacks what the table needs.
     #[error(
         "the kernel lacks a netfilter part that the table needs: nft says {said:?} (load or build \

@@ -50,9 +50,7 @@ pub enum DialError {
         "{address} does not answer (is it a manager, and is {}/tcp open on the way to it?)",
         address.port()
     )]
-    NoAnswer {
-        address: SocketAddr,
-    },
+    NoAnswer { address: SocketAddr },
     /// The connection was refused, or there is no route.
     #[error("cannot connect to {address} (is a manager running there?)")]
     Connect {
@@ -69,47 +67,28 @@ pub enum DialError {
     },
     /// The peer accepted the connection but did not respond in time.
     #[error("{address} took the connection, but did not answer in time")]
-    Silent {
-        address: SocketAddr,
-    },
+    Silent { address: SocketAddr },
     /// One side does not trust the other's root CA.
     #[error("the node at {address} is of another swarm")]
-    OtherCluster {
-        address: SocketAddr,
-    },
+    OtherCluster { address: SocketAddr },
     /// The peer's certificate does not chain to the root CA in the join token.
     #[error(
         "the join token is not of the swarm at {address} (use the token that a manager of that \
          swarm prints, and that manager's address)"
     )]
-    OtherRoot {
-        address: SocketAddr,
-    },
+    OtherRoot { address: SocketAddr },
     /// A different node is at this address.
     #[error("at {address} answers node {found}, not {expected}")]
-    OtherNode {
-        address: SocketAddr,
-        expected: NodeId,
-        found: NodeId,
-    },
+    OtherNode { address: SocketAddr, expected: NodeId, found: NodeId },
     /// The peer is a worker.
     #[error("node {node} at {address} is a worker (call a manager)")]
-    NotAManager {
-        address: SocketAddr,
-        node: NodeId,
-    },
+    NotAManager { address: SocketAddr, node: NodeId },
     /// The peer was removed from the cluster.
     #[error("node {node} at {address} was removed from the swarm")]
-    Removed {
-        address: SocketAddr,
-        node: NodeId,
-    },
+    Removed { address: SocketAddr, node: NodeId },
     /// The peer refused the call.
     #[error("{address} refuses: {refusal}")]
-    Refused {
-        address: SocketAddr,
-        refusal: Refusal,
-    },
+    Refused { address: SocketAddr, refusal: Refusal },
     /// The connection broke.
     #[error("the call to {address} failed")]
     Connection {

@@ -80,10 +80,7 @@ pub enum GreetError {
     /// A Raft call from a demoted or removed manager was refused. That node may not know its status
     /// yet.
     #[error("refused: {refusal}")]
-    Former {
-        node: NodeId,
-        refusal: Refusal,
-    },
+    Former { node: NodeId, refusal: Refusal },
     /// The unauthenticated connection was evicted to free its permit.
     #[error("it made room for another one")]
     Crowded,

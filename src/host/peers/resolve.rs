@@ -27,9 +27,7 @@ pub enum ResolveError {
     },
     /// The lookup timed out.
     #[error("cannot find a machine named {name}: no answer within {} s", RESOLVE_MAX.as_secs())]
-    Slow {
-        name: String,
-    },
+    Slow { name: String },
 }
 
 /// Resolves `host`, `host:port` or an IP address. The port defaults to [`PORT`]. Returns at least

@@ -45,9 +45,7 @@ pub enum CredentialsError {
     },
     /// The private key is sealed, and no available secret decrypts it.
     #[error("the key in {} is sealed, and node/vault does not hold what opens it (leave the swarm and join again)", path.display())]
-    Sealed {
-        path: PathBuf,
-    },
+    Sealed { path: PathBuf },
 }
 
 #[derive(Serialize, Deserialize)]

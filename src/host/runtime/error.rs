@@ -38,10 +38,7 @@ pub enum RuntimeError {
     },
     /// A subprocess timed out and was killed.
     #[error("{what} did not end within {} s and was killed", .limit.as_secs())]
-    Late {
-        what: String,
-        limit: Duration,
-    },
+    Late { what: String, limit: Duration },
     /// runc failed with this message.
     #[error("{0}")]
     Runc(String),

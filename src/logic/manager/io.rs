@@ -41,18 +41,11 @@ pub enum Input {
         command: Command,
     },
     /// A Raft message from another manager, authenticated by its certificate.
-    Peer {
-        from: NodeId,
-        message: raft::Message,
-    },
+    Peer { from: NodeId, message: raft::Message },
     /// Another manager became reachable.
-    Reachable {
-        peer: NodeId,
-    },
+    Reachable { peer: NodeId },
     /// All writes up to and including this ticket are durable.
-    Persisted {
-        ticket: Ticket,
-    },
+    Persisted { ticket: Ticket },
     /// The disk is full or broken. This write and all later ones emitted before this input were
     /// discarded.
     PersistRefused {
@@ -81,19 +74,12 @@ pub enum Input {
         feature_level: u32,
     },
     /// A node's description changed during its session.
-    Described {
-        node: NodeId,
-        description: NodeDescription,
-    },
+    Described { node: NodeId, description: NodeDescription },
     /// A worker's session ended.
-    WorkerLeft {
-        node: NodeId,
-    },
+    WorkerLeft { node: NodeId },
     /// A worker responded in its session. Only extends the time for which its tasks with
     /// [`OnDisconnect::Stop`](crate::model::service::OnDisconnect) are assumed to be running.
-    Heard {
-        node: NodeId,
-    },
+    Heard { node: NodeId },
     /// A node's memory usage. Among otherwise equal nodes, the scheduler picks the lowest.
     Load {
         node: NodeId,
@@ -101,23 +87,13 @@ pub enum Input {
         tenths: u8,
     },
     /// A node's state, as derived from sessions and gossip.
-    Health {
-        node: NodeId,
-        state: NodeState,
-    },
+    Health { node: NodeId, state: NodeState },
     /// A node announced that it shuts down or leaves: it is down, and no failover delay applies.
-    NodeShutDown {
-        node: NodeId,
-    },
+    NodeShutDown { node: NodeId },
     /// A node's next session is the first since its daemon started.
-    NodeRestarted {
-        node: NodeId,
-    },
+    NodeRestarted { node: NodeId },
     /// A worker reports on its tasks.
-    Report {
-        node: NodeId,
-        report: Report,
-    },
+    Report { node: NodeId, report: Report },
 }
 
 /// A worker's report on its tasks.
@@ -177,10 +153,7 @@ pub enum Output {
         snapshot: Snapshot,
     },
     /// Send a Raft message to another manager. May be lost.
-    Send {
-        to: NodeId,
-        message: raft::Message,
-    },
+    Send { to: NodeId, message: raft::Message },
     /// The known leader changed.
     Leader {
         term: u64,
@@ -191,24 +164,13 @@ pub enum Output {
     Removed,
     /// The log contains data that this release cannot read, so the process must exit. Emitted once,
     /// after which the state machine does nothing.
-    Broken {
-        reason: String,
-    },
+    Broken { reason: String },
     /// The reply to a command.
-    Reply {
-        request: RequestId,
-        reply: Result<Reply, CommandError>,
-    },
+    Reply { request: RequestId, reply: Result<Reply, CommandError> },
     /// Send assignments to a worker.
-    Assign {
-        node: NodeId,
-        assignments: Assignments,
-    },
+    Assign { node: NodeId, assignments: Assignments },
     /// Send service discovery and routing records to a node.
-    Mesh {
-        node: NodeId,
-        update: mesh::Update,
-    },
+    Mesh { node: NodeId, update: mesh::Update },
 }
 
 /// The tasks that a worker should run, as a full set or a delta.
@@ -245,9 +207,7 @@ pub struct Fence {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// Creates a service.
-    CreateService {
-        spec: Box<ValidSpec>,
-    },
+    CreateService { spec: Box<ValidSpec> },
     /// Replaces a service's spec.
     UpdateService {
         id: ServiceId,
@@ -257,9 +217,7 @@ pub enum Command {
         spec: Option<Box<ValidSpec>>,
     },
     /// Removes a service and its tasks.
-    RemoveService {
-        id: ServiceId,
-    },
+    RemoveService { id: ServiceId },
     /// Adds a node as active, or updates a node that rejoined with another address.
     AddNode {
         id: NodeId,
@@ -279,10 +237,7 @@ pub enum Command {
         spec: NodeSpec,
     },
     /// Removes a node that is down, or with `force` any node that is not a manager.
-    RemoveNode {
-        id: NodeId,
-        force: bool,
-    },
+    RemoveNode { id: NodeId, force: bool },
     /// Creates a secret.
     CreateSecret(Box<Payload>),
     /// Creates a config.
@@ -302,13 +257,9 @@ pub enum Command {
         labels: Labels,
     },
     /// Removes a secret that no service uses.
-    RemoveSecret {
-        id: SecretId,
-    },
+    RemoveSecret { id: SecretId },
     /// Removes a config that no service uses.
-    RemoveConfig {
-        id: ConfigId,
-    },
+    RemoveConfig { id: ConfigId },
     /// Creates or replaces the resource with this kind and name.
     SetResource {
         /// A type name chosen by the resource's users.
@@ -318,13 +269,9 @@ pub enum Command {
         payload: Vec<u8>,
     },
     /// Removes a resource.
-    RemoveResource {
-        id: ResourceId,
-    },
+    RemoveResource { id: ResourceId },
     /// Transfers leadership to `to`, or else to the most up-to-date manager.
-    Transfer {
-        to: Option<NodeId>,
-    },
+    Transfer { to: Option<NodeId> },
     /// A linearizable read of all objects. Cheap, because the objects are shared.
     Read,
     /// Replaces the cluster spec.
@@ -345,9 +292,7 @@ pub enum Command {
     /// Creates a network.
     CreateNetwork(Box<NetworkSpec>),
     /// Removes a network that no service and no running task is on.
-    RemoveNetwork {
-        id: NetworkId,
-    },
+    RemoveNetwork { id: NetworkId },
     /// Raises the cluster to this feature level, which ends the rollback window.
     FinalizeUpgrade(#[serde(serialize_with = "Since::<2>::variant")] u32),
     /// Forgets where the data of the named volume is, so that its tasks may start elsewhere.
@@ -376,9 +321,7 @@ impl std::fmt::Debug for Payload {
 #[derive(Clone, Debug)]
 pub enum Reply {
     /// The object was created.
-    Created {
-        id: Id,
-    },
+    Created { id: Id },
     /// The object was changed or removed.
     Done,
     /// The cluster's objects.

@@ -193,47 +193,32 @@ pub enum Input {
     /// The machine's `deadline()` has passed.
     Tick,
     /// A message from a member, authenticated by its certificate.
-    Message {
-        from: NodeId,
-        message: Message,
-    },
+    Message { from: NodeId, message: Message },
     /// Every write through this one is durable.
-    Persisted {
-        ticket: Ticket,
-    },
+    Persisted { ticket: Ticket },
     /// This write and all later ones issued before this input did not and will not reach the log.
     PersistRefused {
         /// The first one that was refused.
         ticket: Ticket,
     },
     /// A peer has a new address or has reconnected: retry without waiting for a deadline.
-    Reachable {
-        peer: NodeId,
-    },
+    Reachable { peer: NodeId },
 }
 
 /// An action for the caller to perform, in order.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Make this durable: one write, answered by [`Input::Persisted`] or [`Input::PersistRefused`].
-    Persist {
-        ticket: Ticket,
-        write: Write,
-    },
+    Persist { ticket: Ticket, write: Write },
     /// Send a message to a member.
-    Send {
-        to: NodeId,
-        message: Message,
-    },
+    Send { to: NodeId, message: Message },
     /// Committed entries, each delivered once and in order.
     Committed {
         /// Consecutive.
         entries: Vec<Entry>,
     },
     /// The leader's snapshot is durable: replace the store with it.
-    Restored {
-        snapshot: Snapshot,
-    },
+    Restored { snapshot: Snapshot },
     /// This member became leader. Its first entry is at `index`.
     Leads {
         term: u64,
@@ -253,18 +238,12 @@ pub enum Output {
         index: u64,
     },
     /// A read cannot be answered: there is no leader, or it changed.
-    ReadFailed {
-        request: RequestId,
-    },
+    ReadFailed { request: RequestId },
     /// A follower needs compacted entries: call `Raft::send_snapshot` with a snapshot at the
     /// applied index.
-    WantSnapshot {
-        peer: NodeId,
-    },
+    WantSnapshot { peer: NodeId },
     /// A learner has caught up and may be promoted.
-    CaughtUp {
-        peer: NodeId,
-    },
+    CaughtUp { peer: NodeId },
     /// This member was removed, or the cluster has moved to a newer epoch without it.
     Removed,
 }

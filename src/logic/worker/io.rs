@@ -51,24 +51,13 @@ pub enum Input {
         alone: bool,
     },
     /// An action finished.
-    Acted {
-        task: TaskId,
-        outcome: Outcome,
-    },
+    Acted { task: TaskId, outcome: Outcome },
     /// The file system that a task waits for after [`Outcome::AwaitsMount`] has been mounted.
-    Mounted {
-        task: TaskId,
-    },
+    Mounted { task: TaskId },
     /// A probe finished or was skipped.
-    Probed {
-        task: TaskId,
-        probed: Probed,
-    },
+    Probed { task: TaskId, probed: Probed },
     /// A container exited, whether or not it was asked to. May be delivered more than once.
-    Exited {
-        task: TaskId,
-        exit: Exit,
-    },
+    Exited { task: TaskId, exit: Exit },
     /// The proxy applied the route table of this generation, possibly refusing some ports.
     RoutesApplied {
         generation: u64,
@@ -94,9 +83,7 @@ pub enum Outcome {
         check: Option<Check>,
     },
     /// The container's process is running.
-    Started {
-        pid: u32,
-    },
+    Started { pid: u32 },
     /// The signal was sent, or the process no longer existed.
     Signalled,
     /// Only the task's log and exit record remain, for history.
@@ -172,15 +159,10 @@ pub enum Output {
     },
     /// The task is being prepared but is no longer desired, so the preparation can stop waiting.
     /// The action still gets its response.
-    Unwanted {
-        task: TaskId,
-    },
+    Unwanted { task: TaskId },
     /// Run a health probe, concurrently with any action; the response is [`Input::Probed`]. A task
     /// has at most one probe in progress.
-    Probe {
-        task: TaskId,
-        probe: Probe,
-    },
+    Probe { task: TaskId, probe: Probe },
     /// Send this route table to the proxy; the response is [`Input::RoutesApplied`].
     Routes {
         /// Increases with each table.

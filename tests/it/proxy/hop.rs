@@ -360,7 +360,7 @@ fn requests_fail_only_where_the_lost_node_had_taken_them() {
 /// With five tasks on three nodes, concurrent clients are balanced evenly from any ingress node,
 /// and a single client is served locally.
 #[test]
-fn a_crowd_is_shared_out_and_a_lone_client_stays() {
+fn concurrent_clients_are_balanced_and_single_client_stays_local() {
     in_namespace(|| {
         const HELD: usize = 300;
         let mut lan = Lan::new(3);
