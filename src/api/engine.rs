@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use super::errors::ApiError;
 use crate::base::id::{NodeId, TaskId};
-use crate::daemon::execs::ExecLine;
+use crate::daemon::executor::execs::ExecLine;
+use crate::daemon::executor::logs::LinesNext;
+use crate::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
 use crate::daemon::handle::{
     Command, Facts, Failure, Handle, InitRequest, JoinRequest, Lines, LockChange, Reply,
     SwarmState, Tokens, TrustChange, View,
 };
-use crate::daemon::logs::LinesNext;
-use crate::daemon::shown::{DataplaneStats, ImageStore, InUse, Volume};
-use crate::daemon::whereabouts::Whereabouts;
+use crate::daemon::sessions::addresses::Whereabouts;
 use crate::model::engine::Labels;
 use crate::model::node::Role;
 use crate::model::peer::{AskedExec, AskedLogs};

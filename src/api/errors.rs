@@ -1,9 +1,9 @@
 //! Maps internal errors to Docker's HTTP status codes and messages.
 
 use crate::base::chain;
+use crate::daemon::executor::logs::LogsError;
+use crate::daemon::exports::{ErrorKind, ImageError, RuntimeError};
 use crate::daemon::handle::{CommandError, Failure};
-use crate::daemon::logs::LogsError;
-use crate::daemon::shown::{ErrorKind, ImageError, RuntimeError};
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

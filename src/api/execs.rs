@@ -10,7 +10,7 @@ use super::detach_keys::DetachKeys;
 use super::engine::Engine;
 use super::errors::ApiError;
 use crate::base::id::NodeId;
-use crate::daemon::execs::ExecLine;
+use crate::daemon::executor::execs::ExecLine;
 use crate::model::engine::exec as json;
 use crate::model::peer::{AskedExec, ExecFailure, ExecWord, Window};
 

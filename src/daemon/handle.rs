@@ -14,16 +14,16 @@ use async_channel::{Sender, TrySendError};
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
 use crate::logic::raft::io::Ticket;
 
-use super::asking::LEADERLESS;
-use super::execs::{self, ExecLine, ExecWork};
-use super::lanes::Absent;
-use super::links::{Heard, VolumeQuery};
-use super::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs, Said};
-use super::records;
-pub use super::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
-use super::stale_images::StaleImages;
-use super::steps::Work;
 use crate::base::id::{ClusterId, NodeId, TaskId};
+use crate::daemon::event_loop::proposals::LEADERLESS;
+use crate::daemon::executor::execs::{self, ExecLine, ExecWork};
+use crate::daemon::executor::lanes::Absent;
+use crate::daemon::executor::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs, Said};
+use crate::daemon::executor::stale_images::StaleImages;
+use crate::daemon::executor::steps::Work;
+pub use crate::daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
+use crate::daemon::rpc::{Heard, VolumeQuery};
+use crate::daemon::storage::records;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneStats};
 use crate::host::disk::layout::DataRoot;
 use crate::host::images::Lease;
@@ -55,7 +55,7 @@ pub struct Handle {
 /// State shared between the event loop and the API threads.
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub(super) brain: Sender<Event>,
+    pub(super) event_loop: Sender<Event>,
     pub(super) swarm: RwLock<SwarmState>,
     pub(super) facts: Facts,
     pub(super) images: Arc<ImageStore>,
@@ -406,7 +406,7 @@ impl Handle {
             return LocalLogs::open(self.runtime(), &asked).map(Lines::Local);
         }
         let (said, hears) = async_channel::bounded(BATCHES_MAX);
-        if let Err(err) = self.shared.brain.try_send(Event::Logs { node, asked, said }) {
+        if let Err(err) = self.shared.event_loop.try_send(Event::Logs { node, asked, said }) {
             log::warn!("cannot ask node {node} for logs: {err}");
         }
         Ok(Lines::Remote(RemoteLogs::new(hears)))
@@ -425,7 +425,7 @@ impl Handle {
                 self.shared.stale_images().any(&tasks).map(|it| stale.extend([(node, it)]))
             } else {
                 let event = Event::CheckImages { node, tasks, reply: reply.clone() };
-                self.shared.brain.try_send(event).map_err(|err| err.to_string())
+                self.shared.event_loop.try_send(event).map_err(|err| err.to_string())
             };
             if let Err(why) = result {
                 log::warn!("cannot check the images of node {node}: {why}");
@@ -442,7 +442,9 @@ impl Handle {
     #[must_use]
     pub fn exec(&self, node: NodeId, asked: AskedExec) -> ExecLine {
         let (line, work) = execs::line(asked);
-        if let Err(err) = self.shared.brain.try_send(Event::Exec { node, work: Box::new(work) }) {
+        if let Err(err) =
+            self.shared.event_loop.try_send(Event::Exec { node, work: Box::new(work) })
+        {
             log::warn!("cannot ask node {node} for a process: {err}");
         }
         line
@@ -535,7 +537,7 @@ impl Handle {
         event: impl FnOnce(SyncSender<Result<T, Failure>>) -> Event,
     ) -> Result<T, Failure> {
         let (answer, answered) = sync_channel(1);
-        match self.shared.brain.try_send(event(answer)) {
+        match self.shared.event_loop.try_send(event(answer)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
                 return Err(Failure::Refused(CommandError::Busy(

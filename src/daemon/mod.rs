@@ -4,53 +4,20 @@
 //! runs the event loop on the main thread. `ARCHITECTURE.md` lists the threads. Stopping the daemon
 //! leaves containers and the proxy running; only `leave` removes them.
 
-mod acts;
-mod asking;
-mod beginning;
-mod brain;
-mod checks;
-mod copies;
-mod entering;
-pub mod execs;
-pub mod facts;
-mod following;
-mod going_down;
-mod gossiping;
+mod discovery;
+mod event_loop;
+pub mod executor;
+pub mod exports;
 pub mod handle;
-mod hearing;
-mod identity;
-mod issuing;
-mod joining;
-mod keeping;
-mod known;
-mod lanes;
-mod leading;
-mod links;
-mod locked;
-mod locking;
-mod log_thread;
-pub mod logs;
-mod memory;
-mod mount_waits;
-mod names;
-mod node;
-mod node_log;
+mod lifecycle;
+pub mod node_info;
 pub mod options;
-mod papers;
-mod plane_thread;
-mod quorum;
-mod records;
+mod proxy_client;
 mod requests;
-mod rotating;
-pub mod shown;
-mod signals;
-mod stale_images;
-mod starting;
-mod steps;
-mod task_log;
-mod task_net;
-mod waiting;
-pub mod whereabouts;
+mod rpc;
+mod security;
+pub mod sessions;
+mod storage;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -59,13 +26,13 @@ use std::sync::{Arc, RwLock};
 use async_channel::Receiver;
 use nix::sys::stat::{Mode, umask};
 
-use self::brain::{Brain, Ended};
-use self::entering::Entry;
+use self::event_loop::{Ended, EventLoop};
 use self::handle::{Event, Failure, Handle, Shared, SwarmState};
-use self::identity::Identity;
-use self::locked::After;
-use self::node::Host;
+use self::lifecycle::enter::Entry;
+use self::lifecycle::node::Host;
 use self::options::Options;
+use self::security::locked::After;
+use self::storage::identity::Identity;
 use crate::base::chain;
 use crate::host;
 use crate::host::vault::{Found, Locked, Vault};
@@ -136,12 +103,13 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     if let Err(err) = host::process::raise_files() {
         log::warn!("the limit of open files stays as it is: {err}");
     }
-    signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
+    lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
     let host = Arc::new(Host::open(options)?);
     let (sender, events) = async_channel::bounded(EVENTS_MAX);
-    signals::watch(sender.clone()).map_err(|err| Fatal::new("cannot wait for signals", err))?;
+    lifecycle::signals::watch(sender.clone())
+        .map_err(|err| Fatal::new("cannot wait for signals", err))?;
     let shared = Arc::new(Shared {
-        brain: sender.clone(),
+        event_loop: sender.clone(),
         swarm: RwLock::new(SwarmState::Inactive),
         facts: host.facts.clone(),
         images: Arc::clone(&host.images),
@@ -208,7 +176,7 @@ fn give_up(host: &Host, fatal: &Fatal) -> Failure {
 /// Stops the node's threads. At host shutdown, stops its containers first.
 async fn stop(
     host: &Host,
-    mut node: brain::Node,
+    mut node: event_loop::Node,
     goes_down: bool,
     events: &Receiver<Event>,
 ) -> Result<(), Fatal> {
@@ -222,7 +190,7 @@ async fn stop(
 
 /// The result of starting the node.
 enum Begun {
-    Node(Box<Brain>),
+    Node(Box<EventLoop>),
     /// The node is a manager that is waiting for its unlock key.
     Locked(Locked),
     /// The node failed to start, and the pending `init` or `join` has received the error.
@@ -251,17 +219,17 @@ async fn begin(
         Err(fatal) => Err(fatal),
     };
     match (started, entry) {
-        (Ok(mut brain), Some(Entry::Made { founding, certificate_life, unlock, answer })) => {
-            brain.lock.found(unlock.map(|(_, key)| key));
-            brain.answer_init(founding, certificate_life, answer);
-            Ok(Begun::Node(Box::new(brain)))
+        (Ok(mut event_loop), Some(Entry::Made { founding, certificate_life, unlock, answer })) => {
+            event_loop.lock.found(unlock.map(|(_, key)| key));
+            event_loop.answer_init(founding, certificate_life, answer);
+            Ok(Begun::Node(Box::new(event_loop)))
         }
-        (Ok(brain), Some(Entry::Joined { role, answer })) => {
-            brain.tell_api();
-            brain::reply(&answer, Ok(role));
-            Ok(Begun::Node(Box::new(brain)))
+        (Ok(event_loop), Some(Entry::Joined { role, answer })) => {
+            event_loop.tell_api();
+            event_loop::reply(&answer, Ok(role));
+            Ok(Begun::Node(Box::new(event_loop)))
         }
-        (Ok(brain), None) => Ok(Begun::Node(Box::new(brain))),
+        (Ok(event_loop), None) => Ok(Begun::Node(Box::new(event_loop))),
         // A failure after `init` or `join` is returned to the caller. For an existing node it is
         // fatal.
         (Err(fatal), Some(how)) => {
@@ -287,15 +255,15 @@ async fn lives(
     loop {
         let Some(known) = identity.take() else {
             start()?;
-            let Some((made, how)) = entering::enter(host, events).await else {
+            let Some((made, how)) = lifecycle::enter::enter(host, events).await else {
                 host.close();
                 return Ok(());
             };
             (identity, entry) = (Some(made), Some(how));
             continue;
         };
-        let brain = match begin(host, shared, &known, entry.take()).await? {
-            Begun::Node(brain) => brain,
+        let event_loop = match begin(host, shared, &known, entry.take()).await? {
+            Begun::Node(event_loop) => event_loop,
             Begun::Refused => continue,
             Begun::Locked(keys) => {
                 // The daemon may have stopped between enabling autolock and deleting the copies.
@@ -303,18 +271,19 @@ async fn lives(
                     log::error!("cannot remove the sealed secrets: {}", chain::text(&err));
                 }
                 let hands = Host::hands(host, &known, shared, |_task| None)?;
-                brain::publish(shared, SwarmState::Locked);
+                event_loop::publish(shared, SwarmState::Locked);
                 start()?;
-                match locked::run(host, shared, known.clone(), keys, hands, events).await {
-                    After::Unlocked(brain) => brain,
+                match security::locked::run(host, shared, known.clone(), keys, hands, events).await
+                {
+                    After::Unlocked(event_loop) => event_loop,
                     After::Stopped => return Ok(()),
                     After::Left => continue,
                 }
             }
         };
-        brain.tell_api();
+        event_loop.tell_api();
         start()?;
-        let (node, ended) = brain.run(events).await;
+        let (node, ended) = event_loop.run(events).await;
         match ended {
             Ended::Stop | Ended::GoesDown => {
                 host.keep_known(node.worker.facts());
@@ -325,7 +294,7 @@ async fn lives(
                 return Err(Fatal::told(format!("{reason} (containers go on)")));
             }
             Ended::Leave => {
-                brain::publish(shared, SwarmState::Inactive);
+                event_loop::publish(shared, SwarmState::Inactive);
                 let (acts, others) = node.parts();
                 host.leave(acts, others, known, events).await;
             }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::daemon::shown::{Distribution, ImageRecord, PullEvent, Removed};
+use crate::daemon::exports::{Distribution, ImageRecord, PullEvent, Removed};
 use crate::model::engine::container_spec::HealthConfig;
 use crate::model::engine::image as json;
 use crate::model::engine::stream::{ProgressDetail, ProgressMessage};

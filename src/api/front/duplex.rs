@@ -20,7 +20,7 @@ use crate::api::errors::ApiError;
 use crate::api::execs::{Begun, Streams};
 use crate::api::respond::stream_head;
 use crate::api::version::split;
-use crate::daemon::execs::ExecLine;
+use crate::daemon::executor::execs::ExecLine;
 use crate::model::engine::exec::ExecStart;
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
 use crate::model::peer::{EXEC_BYTES_MAX, ExecFailure, ExecWord};

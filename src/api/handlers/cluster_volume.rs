@@ -4,8 +4,8 @@ use crate::api::call::Call;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
+use crate::daemon::exports::volume_usage::{self, VolumeCopy};
 use crate::daemon::handle::{Command, CommandError, Failure, View};
-use crate::daemon::shown::volume_usage::{self, VolumeCopy};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::node::{Availability, NodeState};
 

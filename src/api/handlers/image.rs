@@ -11,7 +11,7 @@ use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::daemon::shown::{ImageRecord, InUse, Platform, PullEvent};
+use crate::daemon::exports::{ImageRecord, InUse, Platform, PullEvent};
 use crate::model::engine::image::ImagesPruneReport;
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
 use crate::model::image_ref::Reference;

@@ -3,7 +3,7 @@
 use crate::api::errors::ApiError;
 use crate::api::query::Filters;
 use crate::base::duration::parse_duration;
-use crate::daemon::shown::ImageRecord;
+use crate::daemon::exports::ImageRecord;
 
 /// Bounds on an image's creation time. Both are exclusive, as in Docker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -20,8 +20,8 @@ use crate::api::errors::ApiError;
 use crate::api::query::Query;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::base::id::{NodeId, ServiceId, TaskId};
+use crate::daemon::executor::logs::LinesNext;
 use crate::daemon::handle::{Failure, View};
-use crate::daemon::logs::LinesNext;
 use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, MULTIPLEXED_STREAM, RAW_STREAM, StdStream,
 };

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Write};
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
-use crate::daemon::shown::DataplaneStats;
+use crate::daemon::exports::DataplaneStats;
 use crate::model::control::{PeerStats, RouteStats};
 
 /// Prometheus metric types.

@@ -12,8 +12,8 @@ use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::base::id::{NodeId, TaskId};
+use crate::daemon::exports::{Distribution, ImageRecord};
 use crate::daemon::handle::View;
-use crate::daemon::shown::{Distribution, ImageRecord};
 use crate::model::engine::task::{Platform, TaskSpec};
 use crate::model::image_ref::Reference;
 use crate::model::node::NodeState;
@@ -212,7 +212,7 @@ mod tests {
             repo_digests: Vec::new(),
             created: format!("{year}-01-01T00:00:00Z"),
             size: 0,
-            platform: crate::daemon::shown::Platform::linux("amd64", ""),
+            platform: crate::daemon::exports::Platform::linux("amd64", ""),
             config: Default::default(),
             layers: Vec::new(),
         }

@@ -10,7 +10,7 @@ use crate::api::respond::Reply;
 use crate::api::version::{API_VERSION, API_VERSION_MIN};
 use crate::base::id::NodeId;
 use crate::daemon::handle::{Facts, SwarmState, View};
-use crate::daemon::whereabouts::Whereabouts;
+use crate::daemon::sessions::addresses::Whereabouts;
 use crate::model::engine::Labels;
 use crate::model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,

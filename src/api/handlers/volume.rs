@@ -6,8 +6,8 @@ use crate::api::call::Call;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
+use crate::daemon::exports::{Volume, volume_usage};
 use crate::daemon::handle::{Failure, SwarmState};
-use crate::daemon::shown::{Volume, volume_usage};
 use crate::model::engine::volume as json;
 use crate::model::volume::is_anonymous;
 

@@ -1,4 +1,4 @@
-//! A member's log thread. Like `daemon::log_thread`, but notifies the event loop through an
+//! A member's log thread. Like `daemon::storage::log_thread`, but notifies the event loop through an
 //! eventfd. All queued writes are batched into one write and one fdatasync.
 //!
 //! Disk errors are not handled and abort the benchmark.

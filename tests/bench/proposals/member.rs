@@ -28,7 +28,7 @@ use skep::model::node::{NodeDescription, Role};
 use super::log::{LogThread, Wanted};
 use super::wire::{self, Figures};
 
-/// As in `daemon::node`.
+/// As in `daemon::lifecycle::node`.
 const SNAPSHOT_AFTER_BYTES: u64 = 4 << 20;
 
 /// Bytes before the payload of a message between members: its last four are the length.

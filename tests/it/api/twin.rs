@@ -9,14 +9,14 @@ use skep::api::engine::{Engine, LogSource};
 use skep::api::errors::ApiError;
 use skep::base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep::base::time::{Now, Span, Time, Wall};
-use skep::daemon::execs::ExecLine;
+use skep::daemon::executor::execs::ExecLine;
+use skep::daemon::executor::logs::LinesNext;
+use skep::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
 use skep::daemon::handle::{
     Command, Facts, Failure, InitRequest, JoinRequest, LockChange, Reply, SwarmState, Tokens,
     TrustChange, View,
 };
-use skep::daemon::logs::LinesNext;
-use skep::daemon::shown::{DataplaneStats, ImageStore, InUse, Volume};
-use skep::daemon::whereabouts::Whereabouts;
+use skep::daemon::sessions::addresses::Whereabouts;
 use skep::host::images::{Platform as ImagePlatform, RegistryConfig};
 use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Assignments, Config, Input, Output, Report};

@@ -1,0 +1,5 @@
+//! Finds other nodes by gossip and by host name.
+
+pub(super) mod gossip;
+pub(super) mod hostnames;
+pub(super) mod memory;

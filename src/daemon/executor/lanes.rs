@@ -1,0 +1,319 @@
+//! Schedules the worker's actions in separate queues (lanes), so that one kind of work cannot block
+//! another.
+//!
+//! There are three action lanes: container creation, signals (which do no disk I/O) and everything
+//! else. A fourth lane pulls images. A task whose image is missing waits there without occupying a
+//! thread, and one pull serves all tasks that need the image. A registry that accepts connections
+//! but never responds therefore delays only its own tasks. Each lane is FIFO, except that pulls are
+//! skipped while their registry is at its limit.
+//!
+//! This module spawns no threads. The worker has at most one action per task in flight, so the
+//! queues are bounded by the number of tasks.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::base::id::TaskId;
+
+/// Maximum concurrent container creations. Unpacking an image saturates a small core.
+const MAKING_MAX: usize = 6;
+
+/// Maximum concurrent other actions.
+const QUICK_MAX: usize = 6;
+
+/// Maximum concurrent signals. An unresponsive shim blocks one for several seconds.
+const SIGNALS_MAX: usize = 8;
+
+/// Maximum concurrent pulls.
+const PULLS_MAX: usize = 6;
+
+/// Maximum concurrent pulls per registry, so that an unresponsive one leaves capacity for others.
+const PULLS_OF_REGISTRY_MAX: usize = 3;
+
+/// A lane of actions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::daemon) enum Kind {
+    Making,
+    Quick,
+    Signal,
+}
+
+/// An image that must be pulled.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::daemon) struct Absent {
+    /// Host and port of its registry.
+    pub(in crate::daemon) registry: String,
+    /// The image reference from the task's spec.
+    pub(in crate::daemon) name: String,
+}
+
+/// Work that may start now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::daemon) enum Begin<W> {
+    Act(TaskId, W),
+    Pull(Absent),
+}
+
+/// The queues. `W` is the work to perform on a task.
+#[derive(Debug)]
+pub(in crate::daemon) struct Lanes<W> {
+    making: Lane<W>,
+    quick: Lane<W>,
+    signals: Lane<W>,
+    /// Running actions.
+    under_way: BTreeMap<TaskId, Kind>,
+    /// Queued pulls.
+    images: VecDeque<Absent>,
+    pulling: BTreeSet<Absent>,
+    /// The tasks waiting for each queued or running pull.
+    waiting: BTreeMap<Absent, Vec<(TaskId, W)>>,
+}
+
+#[derive(Debug)]
+struct Lane<W> {
+    running: usize,
+    queue: VecDeque<(TaskId, W)>,
+}
+
+impl<W> Lanes<W> {
+    pub(in crate::daemon) fn new() -> Self {
+        let lane = || Lane { running: 0, queue: VecDeque::new() };
+        Self {
+            making: lane(),
+            quick: lane(),
+            signals: lane(),
+            under_way: BTreeMap::new(),
+            images: VecDeque::new(),
+            pulling: BTreeSet::new(),
+            waiting: BTreeMap::new(),
+        }
+    }
+
+    /// Queues an action.
+    pub(in crate::daemon) fn push(&mut self, kind: Kind, task: TaskId, work: W) {
+        self.lane(kind).0.queue.push_back((task, work));
+    }
+
+    /// Returns the next work that may start and marks it as running. Call until it returns `None`.
+    pub(in crate::daemon) fn next(&mut self) -> Option<Begin<W>> {
+        for kind in [Kind::Signal, Kind::Quick, Kind::Making] {
+            let (lane, max) = self.lane(kind);
+            if lane.running < max
+                && let Some((task, work)) = lane.queue.pop_front()
+            {
+                lane.running += 1;
+                self.under_way.insert(task, kind);
+                return Some(Begin::Act(task, work));
+            }
+        }
+        if self.pulling.len() >= PULLS_MAX {
+            return None;
+        }
+        let may = |image: &Absent| {
+            let own = self.pulling.iter().filter(|other| other.registry == image.registry);
+            own.count() < PULLS_OF_REGISTRY_MAX
+        };
+        let at = self.images.iter().position(may)?;
+        let image = self.images.remove(at)?;
+        self.pulling.insert(image.clone());
+        Some(Begin::Pull(image))
+    }
+
+    /// Records that a task's action finished.
+    pub(in crate::daemon) fn ended(&mut self, task: TaskId) {
+        if let Some(kind) = self.under_way.remove(&task) {
+            let (lane, _) = self.lane(kind);
+            lane.running = lane.running.saturating_sub(1);
+        }
+    }
+
+    /// Releases an action's thread and parks the action until `image` is pulled.
+    pub(in crate::daemon) fn absent(&mut self, image: Absent, task: TaskId, work: W) {
+        self.ended(task);
+        if !self.waiting.contains_key(&image) {
+            self.images.push_back(image.clone());
+        }
+        self.waiting.entry(image).or_default().push((task, work));
+    }
+
+    /// Stops a task from waiting for its image. Returns its work, and also the image if the pull is
+    /// running and no other task needs it.
+    pub(in crate::daemon) fn withdraw(&mut self, task: TaskId) -> Option<(W, Option<Absent>)> {
+        let waits = |(image, all): (&Absent, &Vec<(TaskId, W)>)| {
+            let at = all.iter().position(|(waiting, _)| *waiting == task)?;
+            Some((image.clone(), at))
+        };
+        let (image, at) = self.waiting.iter().find_map(waits)?;
+        let all = self.waiting.get_mut(&image)?;
+        let (_, work) = all.remove(at);
+        if !all.is_empty() {
+            return Some((work, None));
+        }
+        if self.pulling.contains(&image) {
+            return Some((work, Some(image)));
+        }
+        self.waiting.remove(&image);
+        self.images.retain(|waiting| *waiting != image);
+        Some((work, None))
+    }
+
+    /// The work of the task that most recently started waiting for `image`.
+    pub(in crate::daemon) fn newest_waiting(&self, image: &Absent) -> Option<&W> {
+        self.waiting.get(image)?.last().map(|(_, work)| work)
+    }
+
+    /// Records that a pull succeeded or failed, and returns the tasks that waited for it.
+    pub(in crate::daemon) fn pulled(&mut self, image: &Absent) -> Vec<(TaskId, W)> {
+        if self.pulling.remove(image) { self.waiting.remove(image) } else { None }
+            .unwrap_or_default()
+    }
+
+    /// Discards queued work. Running work is unaffected.
+    pub(in crate::daemon) fn clear(&mut self) {
+        for lane in [&mut self.making, &mut self.quick, &mut self.signals] {
+            lane.queue.clear();
+        }
+        self.images.clear();
+        self.waiting.clear();
+    }
+
+    /// Whether no action or pull is running.
+    pub(in crate::daemon) fn is_idle(&self) -> bool {
+        self.under_way.is_empty() && self.pulling.is_empty()
+    }
+
+    fn lane(&mut self, kind: Kind) -> (&mut Lane<W>, usize) {
+        match kind {
+            Kind::Making => (&mut self.making, MAKING_MAX),
+            Kind::Quick => (&mut self.quick, QUICK_MAX),
+            Kind::Signal => (&mut self.signals, SIGNALS_MAX),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn task(n: u8) -> TaskId {
+        TaskId::new(u128::from(n))
+    }
+
+    fn image(registry: &str, n: u8) -> Absent {
+        Absent { registry: registry.to_owned(), name: format!("{registry}/i:{n}") }
+    }
+
+    /// Starts all work that may start and describes it as text.
+    fn begun(lanes: &mut Lanes<&'static str>) -> Vec<String> {
+        let mut all = Vec::new();
+        while let Some(begin) = lanes.next() {
+            all.push(match begin {
+                Begin::Act(task, work) => format!("{work} {}", task.0.0),
+                Begin::Pull(image) => format!("pull {}", image.name),
+            });
+        }
+        all
+    }
+
+    #[test]
+    fn unresponsive_registry_does_not_block_other_work() {
+        let mut lanes = Lanes::new();
+        for n in 0..6 {
+            lanes.push(Kind::Making, task(n), "make");
+        }
+        lanes.push(Kind::Making, task(6), "make");
+        assert_eq!(begun(&mut lanes).len(), MAKING_MAX, "the seventh waits for a thread");
+        for n in 0..6 {
+            lanes.absent(image("dead", n), task(n), "make");
+        }
+        assert_eq!(
+            begun(&mut lanes),
+            ["make 6", "pull dead/i:0", "pull dead/i:1", "pull dead/i:2"],
+            "the lane is free again, and a registry has its share of pulls"
+        );
+        lanes.absent(image("live", 7), task(6), "make");
+        assert_eq!(begun(&mut lanes), ["pull live/i:7"], "another one's image goes first");
+        assert_eq!(lanes.pulled(&image("live", 7)), [(task(6), "make")]);
+        lanes.push(Kind::Making, task(6), "make again");
+        assert_eq!(begun(&mut lanes), ["make again 6"]);
+        assert_eq!(lanes.pulled(&image("dead", 1)), [(task(1), "make")]);
+        assert_eq!(begun(&mut lanes), ["pull dead/i:3"]);
+    }
+
+    #[test]
+    fn concurrent_pulls_are_bounded() {
+        let mut lanes = Lanes::new();
+        for n in 0..9 {
+            lanes.absent(image(["a", "b", "c"][usize::from(n / 3)], n), task(n), "make");
+        }
+        assert_eq!(begun(&mut lanes).len(), PULLS_MAX);
+        lanes.pulled(&image("a", 0));
+        assert_eq!(begun(&mut lanes), ["pull c/i:6"]);
+    }
+
+    #[test]
+    fn one_pull_serves_all_tasks_of_an_image() {
+        let mut lanes = Lanes::new();
+        lanes.absent(image("r", 1), task(1), "make");
+        assert_eq!(begun(&mut lanes), ["pull r/i:1"]);
+        lanes.absent(image("r", 1), task(2), "make");
+        assert_eq!(begun(&mut lanes), Vec::<String>::new(), "it is being pulled");
+        assert_eq!(lanes.pulled(&image("r", 1)), [(task(1), "make"), (task(2), "make")]);
+        assert_eq!(lanes.pulled(&image("r", 1)), [], "told twice, it means nothing");
+        lanes.absent(image("r", 1), task(3), "make");
+        assert_eq!(begun(&mut lanes), ["pull r/i:1"], "who comes later has it pulled again");
+    }
+
+    #[test]
+    fn pull_is_cancelled_when_no_task_waits_for_it() {
+        let mut lanes = Lanes::new();
+        for n in 1..=2 {
+            lanes.absent(image("r", 1), task(n), "make");
+        }
+        lanes.absent(image("r", 2), task(3), "make");
+        assert_eq!(lanes.withdraw(task(3)), Some(("make", None)), "its pull has not begun");
+        assert_eq!(begun(&mut lanes), ["pull r/i:1"], "and never does");
+        assert_eq!(lanes.withdraw(task(1)), Some(("make", None)), "another one waits for it");
+        assert_eq!(lanes.withdraw(task(1)), None);
+        assert_eq!(lanes.withdraw(task(2)), Some(("make", Some(image("r", 1)))));
+        lanes.absent(image("r", 1), task(4), "make");
+        assert_eq!(begun(&mut lanes), Vec::<String>::new(), "its pull is still under way");
+        assert_eq!(lanes.pulled(&image("r", 1)), [(task(4), "make")]);
+        lanes.absent(image("r", 1), task(4), "make");
+        assert_eq!(begun(&mut lanes), ["pull r/i:1"]);
+    }
+
+    #[test]
+    fn lanes_are_independent() {
+        let mut lanes = Lanes::new();
+        for n in 0..20 {
+            lanes.push(Kind::Making, task(n), "make");
+            lanes.push(Kind::Quick, task(n + 20), "clean");
+            lanes.push(Kind::Signal, task(n + 40), "stop");
+        }
+        let count = |begun: &[String], word| begun.iter().filter(|it| it.starts_with(word)).count();
+        let first = begun(&mut lanes);
+        assert_eq!(count(&first, "make"), MAKING_MAX);
+        assert_eq!(count(&first, "clean"), QUICK_MAX);
+        assert_eq!(count(&first, "stop"), SIGNALS_MAX);
+        lanes.ended(task(0));
+        lanes.ended(task(0));
+        assert_eq!(begun(&mut lanes), ["make 6"], "an end counts once");
+    }
+
+    #[test]
+    fn clear_waits_only_for_running_work() {
+        let mut lanes = Lanes::new();
+        lanes.push(Kind::Quick, task(1), "clean");
+        lanes.absent(image("r", 1), task(2), "make");
+        begun(&mut lanes);
+        lanes.absent(image("r", 1), task(3), "make");
+        lanes.absent(image("r", 2), task(4), "make");
+        lanes.clear();
+        assert!(!lanes.is_idle());
+        lanes.ended(task(1));
+        assert!(!lanes.is_idle(), "a pull is under way");
+        assert_eq!(lanes.pulled(&image("r", 1)), [], "nobody waits any more");
+        assert!(lanes.is_idle());
+        assert_eq!(begun(&mut lanes), Vec::<String>::new());
+    }
+}

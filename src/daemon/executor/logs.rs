@@ -1,0 +1,232 @@
+//! Readers for task logs, both local and streamed from another node.
+//!
+//! Reads block, so they run on API or pool threads. A local reader buffers one line per log. Remote
+//! lines pass through a channel of a few batches, so a slow client applies backpressure to the
+//! remote node and memory stays bounded.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use async_channel::{Receiver, TryRecvError};
+use async_io::Timer;
+
+use crate::base::chain;
+use crate::base::id::TaskId;
+use crate::host::runtime::logs::{LogLine, LogNext, LogQuery, LogReader};
+use crate::host::runtime::{Runtime, RuntimeError};
+use crate::model::peer::{AskedLogs, TaskLine};
+
+/// Number of remote batches buffered for the client.
+pub(in crate::daemon) const BATCHES_MAX: usize = 4;
+
+/// A batch is sent once it has this many bytes of text.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// A batch is sent once it has this many lines.
+const BATCH_LINES_MAX: usize = 512;
+
+/// Timeout for a remote node's first response. Lookup, connect, TLS and handshake have their own,
+/// much shorter timeouts.
+const FIRST_WORD_MAX: Duration = Duration::from_secs(20);
+
+/// The result of reading the next line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LinesNext {
+    Line(TaskLine),
+    /// No new line arrived before the timeout.
+    Idle,
+    /// All logs have ended.
+    End,
+}
+
+/// Why reading logs failed. `Display` gives the user-facing message.
+#[derive(Debug, thiserror::Error)]
+pub enum LogsError {
+    /// A local log file could not be read.
+    #[error(transparent)]
+    Read(#[from] RuntimeError),
+    /// The remote node failed or is unreachable.
+    #[error("{0}")]
+    Node(String),
+}
+
+/// Logs of tasks of this node, merged by time.
+#[derive(Debug)]
+pub struct LocalLogs {
+    open: Vec<Open>,
+}
+
+#[derive(Debug)]
+struct Open {
+    task: TaskId,
+    reader: LogReader,
+    /// The buffered next line.
+    ahead: Option<LogLine>,
+}
+
+impl LocalLogs {
+    /// Opens the logs.
+    pub fn open(runtime: &Runtime, asked: &AskedLogs) -> Result<Self, LogsError> {
+        let query = LogQuery {
+            follow: asked.follow,
+            tail: asked.tail,
+            since_ns: asked.since_ns,
+            until_ns: asked.until_ns,
+        };
+        let open = asked.tasks.iter().map(|task| {
+            let reader = runtime.logs(*task, query)?;
+            Ok(Open { task: *task, reader, ahead: None })
+        });
+        Ok(Self { open: open.collect::<Result<_, LogsError>>()? })
+    }
+
+    /// Returns the oldest available line. Waits up to `wait` for one if a log may still grow.
+    pub fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
+        if !self.read_ahead(Duration::ZERO)? && !self.read_ahead(wait)? {
+            return Ok(if self.open.is_empty() { LinesNext::End } else { LinesNext::Idle });
+        }
+        let lines = self.open.iter_mut().filter(|open| open.ahead.is_some());
+        let oldest = lines.min_by_key(|open| open.ahead.as_ref().map(|line| line.time_ns));
+        let line = oldest.and_then(|open| open.ahead.take().map(|line| (open.task, line)));
+        Ok(line.map_or(LinesNext::Idle, |(task, line)| {
+            let LogLine { is_stderr, time_ns, text } = line;
+            LinesNext::Line(TaskLine { task, is_stderr, time_ns, text })
+        }))
+    }
+
+    /// Buffers the next line of each log. Returns whether any line is buffered.
+    fn read_ahead(&mut self, mut wait: Duration) -> Result<bool, LogsError> {
+        let (mut found, mut at) = (false, 0);
+        while let Some(open) = self.open.get_mut(at) {
+            if open.ahead.is_none() {
+                match open.reader.next(wait)? {
+                    LogNext::Line(line) => open.ahead = Some(line),
+                    LogNext::Idle => {}
+                    LogNext::End => {
+                        self.open.swap_remove(at);
+                        continue;
+                    }
+                }
+                // Wait on the first log only, and poll the others.
+                wait = Duration::ZERO;
+            }
+            found |= open.ahead.is_some();
+            at += 1;
+        }
+        Ok(found)
+    }
+
+    /// Reads up to one batch of available lines, waiting up to `wait` for the first.
+    pub(in crate::daemon) fn batch(&mut self, wait: Duration) -> Result<Batch, LogsError> {
+        let (mut lines, mut bytes, mut wait) = (Vec::new(), 0, wait);
+        while bytes < BATCH_BYTES && lines.len() < BATCH_LINES_MAX {
+            match self.next(wait)? {
+                LinesNext::Line(line) => {
+                    bytes += line.text.len();
+                    lines.push(line);
+                }
+                LinesNext::Idle => return Ok(Batch { lines, then: Then::Idle }),
+                LinesNext::End => return Ok(Batch { lines, then: Then::Over }),
+            }
+            wait = Duration::ZERO;
+        }
+        Ok(Batch { lines, then: Then::More })
+    }
+}
+
+/// Lines in timestamp order.
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct Batch {
+    pub(in crate::daemon) lines: Vec<TaskLine>,
+    pub(in crate::daemon) then: Then,
+}
+
+/// What follows a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::daemon) enum Then {
+    /// More lines are available.
+    #[default]
+    More,
+    /// No more lines for now.
+    Idle,
+    /// All logs have ended.
+    Over,
+}
+
+/// A message in a remote log stream.
+#[derive(Debug)]
+pub(in crate::daemon) enum Said {
+    /// Lines in timestamp order. Empty if there are no more for now.
+    Lines(Vec<TaskLine>),
+    /// All logs have ended.
+    Over,
+    /// The node is unreachable or the connection failed.
+    Failed(String),
+}
+
+/// Logs of tasks of another node.
+#[derive(Debug)]
+pub struct RemoteLogs {
+    said: Receiver<Said>,
+    lines: VecDeque<TaskLine>,
+    /// Whether the backlog has been received, so that further lines are live.
+    is_live: bool,
+}
+
+impl RemoteLogs {
+    pub(in crate::daemon) const fn new(said: Receiver<Said>) -> Self {
+        Self { said, lines: VecDeque::new(), is_live: false }
+    }
+
+    /// Returns the next line. Waits for the node's backlog, so that it can be merged with those of
+    /// other nodes; after that, waits up to `wait`.
+    ///
+    /// # Errors
+    /// If the node is unreachable or the connection fails.
+    pub fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
+        let until = Instant::now() + if self.is_live { wait } else { FIRST_WORD_MAX };
+        loop {
+            if let Some(line) = self.lines.pop_front() {
+                return Ok(LinesNext::Line(line));
+            }
+            match self.hear(until) {
+                Some(Said::Lines(lines)) if lines.is_empty() => {
+                    self.is_live = true;
+                    return Ok(LinesNext::Idle);
+                }
+                Some(Said::Lines(lines)) => self.lines.extend(lines),
+                Some(Said::Over) => return Ok(LinesNext::End),
+                Some(Said::Failed(why)) => return Err(LogsError::Node(why)),
+                None if self.is_live => return Ok(LinesNext::Idle),
+                None => return Err(LogsError::Node("it does not answer".to_owned())),
+            }
+        }
+    }
+
+    /// Receives the next message, or `None` if there is none by `until`.
+    fn hear(&self, until: Instant) -> Option<Said> {
+        match self.said.try_recv() {
+            Ok(said) => return Some(said),
+            Err(TryRecvError::Closed) => return Some(closed()),
+            Err(TryRecvError::Empty) => {}
+        }
+        if until <= Instant::now() {
+            return None;
+        }
+        let late = async {
+            Timer::at(until).await;
+            None
+        };
+        let said = async { Some(self.said.recv().await.unwrap_or_else(|_closed| closed())) };
+        smol::future::block_on(smol::future::or(said, late))
+    }
+}
+
+fn closed() -> Said {
+    Said::Failed("the daemon's connections are busy".to_owned())
+}
+
+/// Formats an error for sending to another node.
+pub(in crate::daemon) fn text(err: &LogsError) -> String {
+    chain::text(err)
+}

@@ -1,0 +1,344 @@
+//! The daemon's host components, and the creation and removal of a node's swarm state. Starting a
+//! node is in `starting`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::base::chain;
+use crate::base::id::{ClusterId, NodeId};
+use crate::daemon::Fatal;
+use crate::daemon::event_loop::Node;
+use crate::daemon::executor::pool::Acts;
+use crate::daemon::handle::{Facts, Failure, InitRequest};
+use crate::daemon::node_info;
+use crate::daemon::options::Options;
+use crate::daemon::security::credentials;
+use crate::daemon::security::rotation::check_life;
+use crate::daemon::storage::identity::{self, Identity};
+use crate::daemon::storage::records;
+use crate::daemon::storage::writer::StateWriter;
+use crate::host::clock::Clock;
+use crate::host::dataplane::{Dataplane, DataplaneConfig};
+use crate::host::disk::layout::{DataRoot, ExecRoot};
+use crate::host::disk::lock::RootLock;
+use crate::host::failpoint::NoSuchPoint;
+use crate::host::images::{ImageStore, RegistryConfig};
+use crate::host::net::{Net, NetConfig};
+use crate::host::runtime::{Runtime, RuntimeConfig};
+use crate::host::sealed_copies::SealedCopies;
+use crate::host::{cgroup_home, entropy, failpoint};
+
+/// Timeout for the proxy to start or to apply a routing table.
+const PLANE_DEADLINE: Duration = Duration::from_secs(10);
+
+/// The components that a daemon has whether or not it is in a swarm.
+#[derive(Debug)]
+pub(in crate::daemon) struct Host {
+    pub(in crate::daemon) facts: Facts,
+    pub(in crate::daemon) images: Arc<ImageStore>,
+    pub(in crate::daemon) runtime: Arc<Runtime>,
+    pub(in crate::daemon) net: Arc<Net>,
+    pub(in crate::daemon) data: DataRoot,
+    pub(in crate::daemon) files: StateWriter,
+    pub(in crate::daemon) sealed: Arc<SealedCopies>,
+    pub(in crate::daemon) plane: DataplaneConfig,
+    pub(in crate::daemon) clock: Clock,
+    /// Whether this process found an identity at startup or created one, and so owns the swarm
+    /// state on disk.
+    had_swarm: AtomicBool,
+    // Held for the whole life of the process.
+    _locks: [RootLock; 2],
+}
+
+impl Host {
+    /// Locks the data and exec roots and opens the host components.
+    pub(in crate::daemon) fn open(options: &Options) -> Result<Self, Fatal> {
+        if !nix::unistd::geteuid().is_root() {
+            return Err(Fatal::told("the daemon needs root (sudo skep daemon)"));
+        }
+        arm_failpoint(options)?;
+        let data = DataRoot::prepare(&options.data_root)
+            .map_err(|err| Fatal::new("cannot use the data root", err))?;
+        let exec = ExecRoot::prepare(&options.exec_root)
+            .map_err(|err| Fatal::new("cannot use the exec root", err))?;
+        if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
+            return Err(Fatal::told("the data root and the exec root must be two folders"));
+        }
+        // Lock before touching their contents, since another daemon's containers may depend on
+        // both.
+        let lock = |what, path| {
+            RootLock::take(what, path)
+                .map_err(|err| Fatal::new(format!("cannot take the {what} root"), err))
+        };
+        let locks = [lock("data", data.path())?, lock("exec", exec.path())?];
+        let home = cgroup_home::enter(data.path())
+            .map_err(|err| Fatal::new("cannot set up the cgroups", err))?;
+        let exe = std::env::current_exe()
+            .map_err(|err| Fatal::new("cannot tell which program this is", err))?;
+        let runtime = Runtime::open(RuntimeConfig {
+            data_root: data.path().to_owned(),
+            exec_root: exec.path().to_owned(),
+            cgroup_parent: home.tasks.clone(),
+            runc: PathBuf::from("runc"),
+            exe: exe.clone(),
+        })
+        .map_err(|err| Fatal::new("cannot use runc", err))?;
+        let facts = node_info::read(options, runtime.runc_version());
+        let images = ImageStore::open(
+            &data.images(),
+            platform(&facts.description.platform),
+            RegistryConfig {
+                insecure: options.insecure_registry.clone(),
+                ca_files: options.registry_ca.iter().cloned().collect(),
+                ..RegistryConfig::default()
+            },
+        )
+        .map_err(|err| Fatal::new("cannot open the image store", err))?;
+        let net = Net::open(NetConfig {
+            data_root: data.path().to_owned(),
+            exec_root: exec.path().to_owned(),
+            allow_transit: options.ip_forward_no_drop,
+        })
+        .map_err(|err| Fatal::new("cannot set up networking", err))?;
+        let net = Arc::new(net);
+        net.keep_table().map_err(|err| Fatal::new("cannot watch over the packet rules", err))?;
+        let plane = DataplaneConfig {
+            exec_root: exec.path().to_owned(),
+            data_root: Some(data.path().to_owned()),
+            build: build(&exe)?,
+            binary: exe,
+            cgroup_procs: home.daemon_procs.clone(),
+            deadline: PLANE_DEADLINE,
+        };
+        Ok(Self {
+            facts,
+            images: Arc::new(images),
+            runtime: Arc::new(runtime),
+            net,
+            files: StateWriter::new(data.clone()),
+            sealed: Arc::new(SealedCopies::new(data.path())),
+            had_swarm: AtomicBool::new(Identity::path(data.path()).exists()),
+            data,
+            plane,
+            clock: Clock::new(),
+            _locks: locks,
+        })
+    }
+
+    /// Removes the kernel network state of a daemon that is not in a swarm.
+    pub(in crate::daemon) fn close(&self) {
+        if let Err(err) = self.net.teardown_all() {
+            log::warn!("cannot remove the packet rules: {}", chain::text(&err));
+        }
+    }
+
+    /// Removes leftovers of a swarm that this node is no longer in. `leaving` means that a `leave`
+    /// was interrupted.
+    ///
+    /// # Errors
+    /// If there is a Raft log but no identity. Only an operator can decide to remove it.
+    pub(in crate::daemon) fn sweep(&self, leaving: bool) -> Result<(), Fatal> {
+        let raft = self.data.raft();
+        if !leaving && std::fs::read_dir(&raft).is_ok_and(|mut files| files.next().is_some()) {
+            return Err(Fatal::told(format!(
+                "{} is missing and the log in {} is there (put it back from a copy; or, to give up the \
+                 swarm, remove the log)",
+                Identity::path(self.data.path()).display(),
+                raft.display()
+            )));
+        }
+        let none = self.runtime.found().is_ok_and(|found| found.is_empty())
+            && records::folders(&self.data).is_ok_and(|tasks| tasks.is_empty());
+        if !leaving && none {
+            return Ok(());
+        }
+        log::info!("removing what is left of the swarm that this node was in");
+        if let Err(err) = self.remove_swarm() {
+            log::error!("leave: {} (the next start or init tries again)", chain::text(&err));
+        }
+        Ok(())
+    }
+
+    /// Creates the identity of a new cluster's first node.
+    pub(in crate::daemon) fn make_identity(
+        &self,
+        request: &InitRequest,
+    ) -> Result<Identity, Failure> {
+        request.certificate_life.map_or(Ok(()), check_life)?;
+        let (advertise, listen) = identity::addresses(request).map_err(Failure::Invalid)?;
+        self.end_last_swarm()?;
+        let random = |what: &str| {
+            entropy::u128().map_err(|err| Failure::Host(format!("cannot make {what} id: {err}")))
+        };
+        let made = Identity {
+            node: NodeId::new(random("a node")?),
+            cluster: ClusterId::new(random("a cluster")?),
+            foreign: identity::is_foreign(&advertise),
+            advertise,
+            listen,
+            leaving: false,
+        };
+        // Credentials left by an interrupted join belong to another cluster.
+        credentials::remove(&self.data).map_err(|err| {
+            Failure::Host(format!("cannot remove an old certificate: {}", chain::text(&err)))
+        })?;
+        self.keep_identity(&made)?;
+        Ok(made)
+    }
+
+    /// Persists the node's identity.
+    pub(in crate::daemon) fn keep_identity(&self, made: &Identity) -> Result<(), Failure> {
+        self.had_swarm.store(true, Ordering::Relaxed);
+        made.write(self.data.path()).map_err(|err| {
+            Failure::Host(format!("cannot keep the identity: {}", chain::text(&err)))
+        })
+    }
+
+    /// Completes a failed cleanup before entering a new swarm, which must not inherit the old log.
+    /// Refuses if the identity appeared after this process started: its disk was mounted late, and
+    /// that swarm must not be removed.
+    pub(in crate::daemon) fn end_last_swarm(&self) -> Result<(), Failure> {
+        let path = Identity::path(self.data.path());
+        if !path.exists() {
+            return Ok(());
+        }
+        if !self.had_swarm.load(Ordering::Relaxed) {
+            return Err(Failure::Host(format!(
+                "{} was not there when the daemon started: this machine is a node of a swarm, whose disk \
+                 came late. Nothing was changed; start the daemon again (sudo systemctl restart skep) to go \
+                 on in that swarm",
+                path.display()
+            )));
+        }
+        self.remove_swarm().map_err(|err| Failure::Host(chain::text(&err)))
+    }
+
+    /// Leaves the swarm: stops the node's threads by calling `others`, removes its state and
+    /// responds to the request. Once the `leaving` flag is persisted, the next start resumes an
+    /// interrupted cleanup. On a full disk the flag may not be written.
+    pub(in crate::daemon) async fn leave(
+        &self,
+        mut acts: Acts,
+        others: impl FnOnce(),
+        mut identity: Identity,
+        events: &async_channel::Receiver<crate::daemon::handle::Event>,
+    ) {
+        let answer = acts.take_leaving();
+        identity.leaving = true;
+        if let Err(err) = identity.write(self.data.path()) {
+            log::warn!("cannot mark the node as leaving: {}", chain::text(&err));
+        }
+        // Stop running actions first, or they could create resources during the cleanup.
+        acts.give_up(events).await;
+        others();
+        let removed = self.remove_swarm();
+        if let Err(err) = &removed {
+            log::error!("leave: {}", chain::text(err));
+        }
+        if let Some(answer) = answer {
+            let result = removed.map_err(|err| Failure::Host(chain::text(&err)));
+            crate::daemon::event_loop::reply(&answer, result);
+        }
+    }
+
+    /// Removes the swarm's containers, networks, ports and state. Volumes and images remain, as in
+    /// Docker. Safe to interrupt and repeat.
+    pub(in crate::daemon) fn remove_swarm(&self) -> Result<(), Fatal> {
+        self.forget_known();
+        // Flush pending writes so that none lands after the removal.
+        self.files.finish();
+        self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
+        let tasks = records::folders(&self.data)
+            .map_err(|err| Fatal::new("cannot list the task folders", err))?;
+        for task in tasks {
+            self.runtime
+                .remove(task)
+                .map_err(|err| Fatal::new(format!("cannot remove task {task}"), err))?;
+        }
+        let running = Dataplane::connect(self.plane.clone());
+        if let Some(dataplane) = running.map_err(|err| Fatal::new("cannot reach the proxy", err))? {
+            dataplane.shutdown(false).map_err(|err| Fatal::new("cannot end the proxy", err))?;
+        }
+        self.net.teardown_all().map_err(|err| Fatal::new("cannot remove the network", err))?;
+        self.runtime.purge();
+        for folder in [self.data.raft(), self.data.tasks()] {
+            empty(&folder)?;
+        }
+        records::remove_fence(&self.data)
+            .map_err(|err| Fatal::new("cannot remove the fence", err))?;
+        credentials::remove(&self.data)
+            .map_err(|err| Fatal::new("cannot remove the certificate", err))?;
+        // Removed last, because without it the node is not in a swarm.
+        crate::host::disk::ledger::remove(&Identity::path(self.data.path()))
+            .map_err(|err| Fatal::new("cannot remove the identity", err))
+    }
+}
+
+fn arm_failpoint(options: &Options) -> Result<(), Fatal> {
+    let point = options.failpoint.clone().or_else(|| std::env::var("SKEP_FAILPOINT").ok());
+    if let Some(text) = point {
+        let armed =
+            text.parse().map_err(|err: NoSuchPoint| Fatal::new("cannot arm a fail point", err))?;
+        failpoint::arm(armed);
+    }
+    Ok(())
+}
+
+impl Node {
+    /// Flushes the log and stops the threads. Containers and the proxy keep running.
+    pub(in crate::daemon) fn stop(self) {
+        self.parts().1();
+    }
+
+    /// Splits the node into its action executor and a function that stops its threads.
+    pub(in crate::daemon) fn parts(self) -> (Acts, impl FnOnce()) {
+        let Self { seat, plane, links, acts, .. } = self;
+        let stop = move || {
+            links.finish();
+            if let Some(seat) = seat {
+                seat.log.finish();
+            }
+            plane.finish();
+        };
+        (acts, stop)
+    }
+}
+
+/// Removes the contents of a directory.
+pub(in crate::daemon) fn empty(folder: &std::path::Path) -> Result<(), Fatal> {
+    let failed = |err| Fatal::new(format!("cannot empty {}", folder.display()), err);
+    let entries = match std::fs::read_dir(folder) {
+        Ok(entries) => entries,
+        Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(err) => return Err(failed(err)),
+    };
+    for entry in entries {
+        let path = entry.map_err(failed)?.path();
+        crate::host::tree::remove_tree(&path).map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Identifies this executable, so that a proxy from a different build is replaced.
+fn build(exe: &std::path::Path) -> Result<String, Fatal> {
+    use std::os::unix::fs::MetadataExt;
+    let file =
+        std::fs::metadata(exe).map_err(|err| Fatal::new("cannot look at this program", err))?;
+    Ok(format!(
+        "{}-{}-{}.{}",
+        env!("CARGO_PKG_VERSION"),
+        file.size(),
+        file.mtime(),
+        file.mtime_nsec()
+    ))
+}
+
+fn platform(own: &crate::model::node::Platform) -> crate::host::images::Platform {
+    crate::host::images::Platform {
+        os: own.os.clone(),
+        architecture: own.arch.clone(),
+        variant: own.variant.clone(),
+    }
+}

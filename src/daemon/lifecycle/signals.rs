@@ -1,0 +1,44 @@
+//! Turns SIGTERM, SIGINT and SIGHUP (terminal closed) into a stop event, on a dedicated thread.
+
+use std::io;
+use std::thread::Builder;
+
+use nix::sys::signal::{SigSet, Signal};
+
+use crate::daemon::event_loop::Events;
+use crate::daemon::handle::Event;
+
+fn stopping() -> SigSet {
+    [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
+}
+
+/// Blocks the signals in this thread and in threads it spawns later. Call this before spawning any
+/// thread: a signal delivered to a thread that does not block it would kill the process.
+pub(in crate::daemon) fn block() -> io::Result<()> {
+    Ok(stopping().thread_block()?)
+}
+
+/// Waits for the blocked signals on a dedicated thread. A second signal aborts the process.
+pub(in crate::daemon) fn watch(events: Events) -> io::Result<()> {
+    let set = stopping();
+    Builder::new().name("signals".to_owned()).stack_size(64 << 10).spawn(move || {
+        let mut asked = false;
+        loop {
+            match set.wait() {
+                Ok(signal) if asked => {
+                    log::warn!("{signal} again: ending at once");
+                    std::process::abort();
+                }
+                Ok(signal) => {
+                    log::info!("{signal}: stopping");
+                    asked = true;
+                    if events.send_blocking(Event::Stop).is_err() {
+                        return;
+                    }
+                }
+                Err(err) => log::error!("cannot wait for signals: {err}"),
+            }
+        }
+    })?;
+    Ok(())
+}

@@ -1,0 +1,333 @@
+//! Node startup: opens the credentials and the Raft log, recovers running tasks and starts the
+//! threads.
+//!
+//! Running tasks ([`Hands`]) needs neither credentials nor the log. A locked manager runs only that
+//! part.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use crate::base::chain;
+use crate::base::id::TaskId;
+use crate::base::rng::Rng;
+use crate::base::time::Span;
+use crate::daemon::Fatal;
+use crate::daemon::event_loop::{EventLoop, Node, Seat, Setting};
+use crate::daemon::executor::pool::Acts;
+use crate::daemon::executor::steps::{Findings, Steps};
+use crate::daemon::handle::Shared;
+use crate::daemon::lifecycle::node::{Host, empty};
+use crate::daemon::proxy_client::PlaneThread;
+use crate::daemon::rpc::{Links, Setup};
+use crate::daemon::security::credentials;
+use crate::daemon::sessions::addresses::reached;
+use crate::daemon::storage::identity::Identity;
+use crate::daemon::storage::log_thread::LogThread;
+use crate::host::disk::Wal;
+use crate::host::peers::{Clocks, Endpoint};
+use crate::host::pki::{Authority, Credentials, Trust};
+use crate::host::vault::Vault;
+use crate::host::{clock, entropy};
+use crate::logic::manager::{self, Manager, wire};
+use crate::logic::raft::codec;
+use crate::logic::raft::io::{Recovered, Snapshot, Timing};
+use crate::logic::worker::{self, Worker};
+use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::node::Role;
+use crate::model::peer::ManagerAddress;
+use crate::model::task::Task;
+
+/// Worker status reports are batched for this long before they are appended to the Raft log.
+const REPORT_BATCH: Span = Span::from_millis(100);
+
+/// The log is compacted when it has grown by this much since the last snapshot.
+const SNAPSHOT_AFTER_BYTES: u64 = 4 << 20;
+
+/// The components that run a node's tasks. They need no credentials and no Raft log.
+#[derive(Debug)]
+pub(in crate::daemon) struct Hands {
+    pub(in crate::daemon) worker: Worker,
+    pub(in crate::daemon) plane: PlaneThread,
+    pub(in crate::daemon) acts: Acts,
+}
+
+/// Node state that is only available once the node is unlocked.
+struct Opened {
+    credentials: Credentials,
+    /// The root CA of a cluster that has none in its store yet.
+    founding: Option<Authority>,
+    managers: Vec<ManagerAddress>,
+    /// None on a worker.
+    seat: Option<Seat>,
+    vault: Vault,
+}
+
+impl Host {
+    /// Recovers the node from its credentials, Raft log and task directories.
+    pub(in crate::daemon) fn start_node(
+        host: &Arc<Self>,
+        identity: &Identity,
+        shared: &Arc<Shared>,
+        vault: Vault,
+    ) -> Result<EventLoop, Fatal> {
+        let opened = host.open_papers(identity, shared, vault)?;
+        let hands = Self::hands(host, identity, shared, |id| {
+            let store = opened.seat.as_ref().map(|seat| seat.manager.store());
+            store.and_then(|store| store.task(id)).map(|task| (**task).clone())
+        })?;
+        Self::event_loop(host, identity, shared, opened, hands).map_err(|failed| failed.0)
+    }
+
+    /// Completes the startup of a locked node. The task components in `hands` keep running
+    /// unchanged.
+    ///
+    /// # Errors
+    /// Returns `hands` with the error if the credentials or the log cannot be opened, or the
+    /// address is in use.
+    pub(in crate::daemon) fn unlock_node(
+        host: &Arc<Self>,
+        identity: &Identity,
+        shared: &Arc<Shared>,
+        vault: Vault,
+        hands: Hands,
+    ) -> Result<EventLoop, Box<(Fatal, Hands)>> {
+        match host.open_papers(identity, shared, vault) {
+            Ok(opened) => Self::event_loop(host, identity, shared, opened, hands),
+            Err(fatal) => Err(Box::new((fatal, hands))),
+        }
+    }
+
+    fn open_papers(
+        &self,
+        identity: &Identity,
+        shared: &Arc<Shared>,
+        vault: Vault,
+    ) -> Result<Opened, Fatal> {
+        if let Err(err) = vault.settle() {
+            log::error!("{} (it is tried again)", chain::text(&err));
+        }
+        let (credentials, founding) = self.credentials(identity, &vault)?;
+        let managers = self.managers()?;
+        let seat = match credentials.verified().identity.role {
+            Role::Manager => Some(self.open_seat(identity, shared, &vault)?),
+            Role::Worker => {
+                self.empty_log()?;
+                None
+            }
+        };
+        Ok(Opened { credentials, founding, managers, seat, vault })
+    }
+
+    fn managers(&self) -> Result<Vec<ManagerAddress>, Fatal> {
+        credentials::read_managers(&self.data)
+            .map_err(|err| Fatal::new("cannot tell where the managers are", err))
+    }
+
+    /// Recovers existing tasks and starts the worker. `known` looks up a task in the store when its
+    /// record is unreadable.
+    pub(in crate::daemon) fn hands(
+        host: &Arc<Self>,
+        identity: &Identity,
+        shared: &Arc<Shared>,
+        known: impl Fn(TaskId) -> Option<Task>,
+    ) -> Result<Hands, Fatal> {
+        let events = shared.event_loop.clone();
+        let boot = clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?;
+        let steps = Arc::new(Steps::new(host, boot));
+        let now = host.clock.now();
+        let Findings { found, unread, fence } = steps.found(known)?;
+        let keep: BTreeSet<TaskId> = found.iter().map(|found| found.task.id).collect();
+        let keep = &keep | &unread;
+        match host.net.retain(&keep) {
+            Ok(removed) => removed.iter().for_each(|what| log::info!("removed leftover {what}")),
+            Err(err) => log::warn!("cannot remove leftovers: {}", chain::text(&err)),
+        }
+        let worker = Worker::new(
+            worker::io::Config {
+                node: identity.node,
+                description: host.facts.description.clone(),
+                seed: seed()?,
+                found,
+                fence,
+                // A node that joined a cluster has peers that can take over its tasks.
+                alone: host.managers()?.is_empty(),
+                earlier: host.known_earlier(),
+                sealed: host.sealed.load(),
+            },
+            now,
+        );
+        let plane = PlaneThread::start(host.plane.clone(), events.clone())
+            .map_err(|err| thread("proxy", err))?;
+        Ok(Hands { worker, plane, acts: Acts::new(steps, unread, events) })
+    }
+
+    fn event_loop(
+        host: &Arc<Self>,
+        identity: &Identity,
+        shared: &Arc<Shared>,
+        opened: Opened,
+        hands: Hands,
+    ) -> Result<EventLoop, Box<(Fatal, Hands)>> {
+        let Opened { credentials, founding, managers, seat, vault } = opened;
+        let begun = host
+            .links(identity, credentials, managers.clone(), shared, &vault)
+            .and_then(|links| Ok((links, Rng::from_entropy(seed()?))));
+        let (links, requests) = match begun {
+            Ok(begun) => begun,
+            Err(fatal) => {
+                if let Some(seat) = seat {
+                    seat.log.finish();
+                }
+                return Err(Box::new((fatal, hands)));
+            }
+        };
+        let Hands { worker, plane, acts } = hands;
+        let node = Node { id: identity.node, seat, worker, plane, acts, links };
+        let setting = Setting {
+            host: Arc::clone(host),
+            shared: Arc::clone(shared),
+            identity: identity.clone(),
+            clock: host.clock,
+            requests,
+            managers,
+            founding,
+            vault,
+        };
+        Ok(EventLoop::new(node, setting, host.runtime.events()))
+    }
+
+    /// Loads the node's credentials. A node that created its cluster and has none yet (including
+    /// one upgraded from a release without certificates) generates them, along with a root CA for
+    /// the store.
+    fn credentials(
+        &self,
+        identity: &Identity,
+        vault: &Vault,
+    ) -> Result<(Credentials, Option<Authority>), Fatal> {
+        let found = vault
+            .credentials()
+            .map_err(|err| Fatal::new("cannot read this node's certificate", err))?;
+        if let Some(found) = found.filter(|it| it.verified().identity.node == identity.node) {
+            return Ok((found, None));
+        }
+        let failed = |err| Fatal::new("cannot make this node's certificate", err);
+        let authority = credentials::new_authority(identity.cluster).map_err(failed)?;
+        let made = credentials::found(&authority, identity.node).map_err(failed)?;
+        vault.keep(&made).map_err(|err| Fatal::new("cannot keep this node's certificate", err))?;
+        Ok((made, Some(authority)))
+    }
+
+    /// Starts the peer connection thread.
+    fn links(
+        &self,
+        identity: &Identity,
+        credentials: Credentials,
+        managers: Vec<ManagerAddress>,
+        shared: &Arc<Shared>,
+        vault: &Vault,
+    ) -> Result<Links, Fatal> {
+        let failed = |err| Fatal::new("cannot use this node's certificate", err);
+        let trust = Trust::new(credentials.roots().to_vec()).map_err(failed)?;
+        let endpoint = Endpoint::new(&credentials, trust, Clocks::default()).map_err(failed)?;
+        let description = self.facts.description.clone();
+        wire::encode_description(&description, FEATURE_LEVEL)
+            .map_err(|err| Fatal::new("cannot tell other nodes of this one", err))?;
+        let listen = identity.listen.parse().map_err(|err| {
+            Fatal::new(format!("cannot listen at {}", identity.listen), std::io::Error::other(err))
+        })?;
+        Links::start(Setup {
+            endpoint,
+            credentials,
+            listen,
+            events: shared.event_loop.clone(),
+            clock: self.clock,
+            vault: vault.clone(),
+            description,
+            advertise: identity.advertise.clone(),
+            managers,
+            runtime: Arc::clone(&self.runtime),
+            stale_images: shared.stale_images(),
+        })
+        .map_err(|err| Fatal::new(format!("cannot listen at {listen} for other nodes"), err))
+    }
+
+    /// Recovers a manager from its Raft log.
+    fn open_seat(
+        &self,
+        identity: &Identity,
+        shared: &Arc<Shared>,
+        vault: &Vault,
+    ) -> Result<Seat, Fatal> {
+        let (wal, recovered) = self.open_log(vault)?;
+        let manager = Manager::new(
+            manager::io::Config {
+                node: identity.node,
+                cluster: identity.cluster,
+                seed: seed()?,
+                report_batch: REPORT_BATCH,
+                snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
+                advertise: reached(&identity.advertise, (Ipv4Addr::LOCALHOST, 0).into()),
+                feature_level: FEATURE_LEVEL,
+                timing: Timing::default(),
+            },
+            recovered,
+            self.clock.now(),
+        )
+        .map_err(|err| Fatal::new("cannot read what the log holds", err))?;
+        let log = LogThread::start(wal, self.data.raft(), shared.event_loop.clone())
+            .map_err(|err| thread("log", err))?;
+        Ok(Seat { manager, log })
+    }
+
+    /// Creates a manager with an empty log. The leader replicates the full state to it.
+    pub(in crate::daemon) fn new_seat(
+        &self,
+        identity: &Identity,
+        shared: &Arc<Shared>,
+        vault: &Vault,
+    ) -> Result<Seat, Fatal> {
+        self.empty_log()?;
+        self.open_seat(identity, shared, vault)
+    }
+
+    /// Deletes this node's Raft log.
+    pub(in crate::daemon) fn empty_log(&self) -> Result<(), Fatal> {
+        empty(&self.data.raft())
+    }
+
+    fn open_log(&self, vault: &Vault) -> Result<(Wal, Recovered), Fatal> {
+        let raft = self.data.raft();
+        let key =
+            vault.log_key().map_err(|err| Fatal::new("cannot use the key of the log", err))?;
+        let (wal, found) =
+            Wal::open(&raft, &key).map_err(|err| Fatal::new("cannot open the log", err))?;
+        if let Some(cut) = &found.cut {
+            log::warn!("{cut}");
+        }
+        for damaged in &found.damaged_snapshots {
+            log::warn!("{damaged}");
+        }
+        let unreadable = |err| Fatal::new("cannot read what the log holds", err);
+        let snapshot = found.snapshot.map(|found| {
+            let (members, data) = codec::from_snapshot(&found.data)?;
+            Ok(Snapshot { index: found.index, term: found.term, members, data })
+        });
+        let entries = found.entries.into_iter().map(codec::from_record);
+        let recovered = Recovered {
+            hard_state: found.hard_state,
+            snapshot: snapshot.transpose().map_err(unreadable)?,
+            entries: entries.collect::<Result<_, _>>().map_err(unreadable)?,
+            doubt: found.doubt,
+        };
+        Ok((wal, recovered))
+    }
+}
+
+fn seed() -> Result<[u8; 32], Fatal> {
+    entropy::bytes32().map_err(|err| Fatal::new("cannot read the system's entropy", err))
+}
+
+fn thread(what: &str, err: std::io::Error) -> Fatal {
+    Fatal::new(format!("cannot start the thread of the {what}"), err)
+}

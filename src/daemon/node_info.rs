@@ -1,0 +1,275 @@
+//! Collects information about the host for the node's description.
+
+use std::collections::BTreeSet;
+use std::fs::FileType;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::sync::Once;
+
+use nix::sys::sysinfo::sysinfo;
+use nix::sys::utsname::uname;
+
+use crate::base::chain;
+use crate::daemon::handle::Facts;
+use crate::daemon::options::Options;
+use crate::host::device_events::is_meant;
+use crate::host::images;
+use crate::host::net::reached;
+use crate::host::runtime::Runtime;
+use crate::logic::manager::wire::DESCRIPTION_BYTES_MAX;
+use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::node::{DEVICES_MAX, NodeDescription, Platform};
+use crate::model::volume::{NODE_VOLUMES_MAX, NodeVolume};
+
+/// Search depth below `/dev`, enough for `/dev/bus/usb/001/002`.
+const DEVICE_DEPTH_MAX: usize = 4;
+
+/// Size limit for the reported device paths. The leader rejects oversized descriptions.
+const DEVICES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX / 2;
+
+/// The most bytes that volumes take in a description.
+const VOLUMES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX * 3 / 8;
+
+/// The encoded size of a volume without its name: the name's length and a flag.
+const VOLUME_HEAD_BYTES: usize = 3;
+
+/// The encoding overhead of a path.
+const PATH_HEAD_BYTES: usize = 2;
+
+/// Reads the host information at startup.
+pub(super) fn read(options: &Options, runc: &str) -> Facts {
+    let (kernel, hostname, machine) = match uname() {
+        Ok(names) => (
+            names.release().to_string_lossy().into_owned(),
+            names.nodename().to_string_lossy().into_owned(),
+            names.machine().to_string_lossy().into_owned(),
+        ),
+        Err(_) => (String::new(), "localhost".to_owned(), std::env::consts::ARCH.to_owned()),
+    };
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let memory = sysinfo().map_or(0, |info| info.ram_total());
+    let engine_labels = options
+        .label
+        .iter()
+        .map(|label| label.split_once('=').unwrap_or((label, "")))
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect();
+    Facts {
+        description: NodeDescription {
+            hostname,
+            platform: platform(&machine),
+            nano_cpus: u64::try_from(cpus).unwrap_or(1).saturating_mul(1_000_000_000),
+            memory_bytes: memory,
+            // Already validated at startup.
+            generic: options.generic().unwrap_or_default(),
+            engine_labels,
+            engine_version: env!("CARGO_PKG_VERSION").to_owned(),
+            devices: devices(Path::new("/dev")),
+            routes: Vec::new(),
+            feature_level: Some(FEATURE_LEVEL),
+            volumes: None,
+        },
+        kernel,
+        os: os_name(),
+        machine,
+        runc: runc.to_owned(),
+        cgroup_version: if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+            "2"
+        } else {
+            "1"
+        }
+        .to_owned(),
+        data_root: options.data_root.display().to_string(),
+    }
+}
+
+/// The node's description with its current routes, devices and volumes.
+pub(super) fn as_of_now(description: &NodeDescription, runtime: &Runtime) -> NodeDescription {
+    let routes = reached().unwrap_or_else(|err| {
+        log::warn!("cannot tell what this machine reaches by itself: {}", chain::text(&err));
+        description.routes.clone()
+    });
+    let volumes = bounded_volumes(runtime.volumes().index().named());
+    NodeDescription { routes, devices: devices(Path::new("/dev")), volumes, ..description.clone() }
+}
+
+/// The first [`NODE_VOLUMES_MAX`] volumes. Returns `None` if their names are too long, because a
+/// manager would take a shorter list for complete.
+fn bounded_volumes(mut volumes: Vec<NodeVolume>) -> Option<Vec<NodeVolume>> {
+    static WARNED: Once = Once::new();
+    let count = volumes.len();
+    volumes.truncate(NODE_VOLUMES_MAX);
+    let bytes: usize = volumes.iter().map(|volume| volume.name.len() + VOLUME_HEAD_BYTES).sum();
+    let fits = bytes <= VOLUMES_BYTES_MAX;
+    if !fits || count > NODE_VOLUMES_MAX {
+        WARNED.call_once(|| {
+            log::warn!(
+                "cannot report all {count} named volumes of this node to the managers: remove \
+                 unused ones with 'skep volume prune --all'"
+            );
+        });
+    }
+    fits.then_some(volumes)
+}
+
+/// Paths of devices and of the directories that contain them.
+#[derive(Default)]
+struct Devices {
+    found: BTreeSet<String>,
+    /// Symlinks to devices, as in `/dev/serial/by-id`. Omitted first if the list is too long.
+    links: BTreeSet<String>,
+}
+
+/// Lists the devices below `root` and the directories that contain them, sorted and truncated to
+/// the reporting limits. Skips unreadable entries and non-UTF-8 paths.
+fn devices(root: &Path) -> Vec<String> {
+    static SAID: Once = Once::new();
+    let mut all = Devices::default();
+    all.walk(root, DEVICE_DEPTH_MAX);
+    let (kept, left) = all.bounded();
+    if let Some(first) = left.first() {
+        SAID.call_once(|| {
+            log::warn!(
+                "this machine has more devices than a node tells of: services may not find {} of them, as {first}",
+                left.len()
+            );
+        });
+    }
+    kept
+}
+
+impl Devices {
+    /// Splits the paths into those that fit the limits, sorted, and the rest.
+    fn bounded(self) -> (Vec<String>, Vec<String>) {
+        let (mut kept, mut left) = (Vec::new(), Vec::new());
+        let mut room = DEVICES_BYTES_MAX;
+        for path in self.found.into_iter().chain(self.links) {
+            let bytes = path.len() + PATH_HEAD_BYTES;
+            if kept.len() < DEVICES_MAX && bytes <= room {
+                room -= bytes;
+                kept.push(path);
+            } else {
+                left.push(path);
+            }
+        }
+        kept.sort();
+        (kept, left)
+    }
+
+    /// Collects the devices in `folder` and below. Returns whether it found any.
+    fn walk(&mut self, folder: &Path, depth: usize) -> bool {
+        let Ok(entries) = std::fs::read_dir(folder) else { return false };
+        let mut any = false;
+        for entry in entries.flatten() {
+            let (path, kind) = (entry.path(), entry.file_type());
+            let (Some(text), Ok(kind)) = (path.to_str(), kind) else { continue };
+            if !is_meant(&entry) {
+                continue;
+            }
+            let holds = if kind.is_dir() {
+                depth > 1 && self.walk(&path, depth - 1)
+            } else if kind.is_symlink() {
+                path.metadata().is_ok_and(|target| is_device(target.file_type()))
+            } else {
+                is_device(kind)
+            };
+            if holds {
+                any = true;
+                let of = if kind.is_symlink() { &mut self.links } else { &mut self.found };
+                of.insert(text.to_owned());
+            }
+        }
+        any
+    }
+}
+
+fn is_device(kind: FileType) -> bool {
+    kind.is_char_device() || kind.is_block_device()
+}
+
+/// Maps `uname -m` output to Docker's platform names, as used for image selection.
+#[must_use]
+pub fn platform(machine: &str) -> Platform {
+    let images::Platform { os, architecture, variant } = images::Platform::of_kernel(machine);
+    Platform { os, arch: architecture, variant }
+}
+
+fn os_name() -> String {
+    std::fs::read_to_string("/etc/os-release")
+        .ok()
+        .and_then(|text| {
+            text.lines()
+                .find_map(|line| line.strip_prefix("PRETTY_NAME="))
+                .map(|name| name.trim_matches('"').to_owned())
+        })
+        .unwrap_or_else(|| "Linux".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::logic::manager::wire;
+
+    #[test]
+    fn devices_and_their_directories_are_listed_sorted() {
+        let found = devices(Path::new("/dev"));
+        assert!(found.contains(&"/dev/null".to_owned()), "{found:?}");
+        assert!(!found.iter().any(|path| path.starts_with("/dev/pts")), "{found:?}");
+        assert!(found.is_sorted() && found.len() <= DEVICES_MAX);
+        assert!(devices(Path::new("/proc/self/fdinfo")).is_empty());
+        let mut all = Devices::default();
+        assert!(all.walk(Path::new("/"), 2), "the folder /dev holds devices");
+        assert!(all.found.contains("/dev") && all.found.contains("/dev/null"));
+        assert!(!Devices::default().walk(Path::new("/"), 1), "they are too deep");
+    }
+
+    /// Models `/dev/serial/by-id`, which gives stable names to USB devices whose numbers change.
+    #[test]
+    fn symlinks_to_devices_are_listed() {
+        let folder = std::env::temp_dir().join(format!("skep-links-{}", std::process::id()));
+        std::fs::create_dir_all(folder.join("by-id")).unwrap();
+        for (name, target) in [("stick", "/dev/null"), ("gone", "/dev/nothing"), ("etc", "/etc")] {
+            std::os::unix::fs::symlink(target, folder.join("by-id").join(name)).unwrap();
+        }
+        // A world-writable directory like `/dev/shm`, where any user can create any number of
+        // links.
+        let open = folder.join("open");
+        std::fs::create_dir(&open).unwrap();
+        std::os::unix::fs::symlink("/dev/null", open.join("stick")).unwrap();
+        std::fs::set_permissions(&open, PermissionsExt::from_mode(0o1777)).unwrap();
+        let found = devices(&folder);
+        std::fs::remove_dir_all(&folder).unwrap();
+        let path = |name: &str| folder.join(name).display().to_string();
+        assert_eq!(found, [path("by-id"), path("by-id/stick")]);
+    }
+
+    #[test]
+    fn symlinks_are_omitted_first_when_over_the_limit() {
+        let found: BTreeSet<String> = (0..99).map(|n| format!("/dev/x/tty{n}")).collect();
+        let links = (0..300).map(|n| format!("/dev/by-id/{n:0250}")).collect();
+        let (kept, left) = Devices { found: found.clone(), links }.bounded();
+        assert!(found.iter().all(|path| kept.contains(path)) && kept.len() > found.len());
+        assert_eq!(kept.len() + left.len(), 399);
+        let description = NodeDescription { devices: kept, ..NodeDescription::default() };
+        assert!(wire::encode_description(&description, FEATURE_LEVEL).is_ok());
+    }
+
+    #[test]
+    fn the_volume_list_is_bounded() {
+        let volumes = |count: usize, width: usize| -> Vec<NodeVolume> {
+            (0..count).map(|n| NodeVolume { name: format!("{n:0width$}"), local: true }).collect()
+        };
+        assert_eq!(bounded_volumes(Vec::new()), Some(Vec::new()));
+        assert_eq!(bounded_volumes(volumes(600, 40)), Some(volumes(NODE_VOLUMES_MAX, 40)));
+        assert_eq!(bounded_volumes(volumes(200, 250)), None);
+    }
+
+    #[test]
+    fn platform_names_match_docker() {
+        assert_eq!(platform("armv6l").variant, "v6");
+        assert_eq!(platform("x86_64").arch, "amd64");
+        assert_eq!(platform("riscv64").arch, "riscv64");
+    }
+}

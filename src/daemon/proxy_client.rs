@@ -1,0 +1,252 @@
+//! The thread that sends routing tables to the proxy (the data plane), and the thread that detects
+//! the proxy's exit.
+//!
+//! Only the newest queued table is applied. The result carries its generation and so also
+//! acknowledges all earlier ones. The proxy is started when the first port needs it. If it is
+//! unreachable, every port is reported as refused with the reason, and the table is retried with
+//! exponential backoff or when a new one arrives. A proxy that exits soon after starting is
+//! restarted with the same backoff.
+
+use std::collections::BTreeSet;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use crate::base::chain;
+use crate::daemon::event_loop::Events;
+use crate::daemon::handle::Event;
+use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
+use crate::logic::worker::io::RefusedPort;
+use crate::model::control::Identity;
+use crate::model::route::{BadRoute, ListenKey, RouteTable};
+
+/// Initial delay of the exponential backoff.
+const RETRY_MIN: Duration = Duration::from_millis(200);
+
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// A proxy that ran this long is restarted without backoff.
+const SOUND_AFTER: Duration = Duration::from_secs(10);
+
+/// A message to the thread.
+#[derive(Debug)]
+enum Told {
+    Table {
+        generation: u64,
+        table: Arc<RouteTable>,
+    },
+    Identity(Identity),
+    /// The proxy with this process id exited.
+    Ended(u32),
+    Finish,
+}
+
+/// The event loop's handle to the proxy thread.
+#[derive(Debug)]
+pub(super) struct PlaneThread {
+    told: Sender<Told>,
+    thread: JoinHandle<()>,
+}
+
+impl PlaneThread {
+    pub(super) fn start(config: DataplaneConfig, events: Events) -> std::io::Result<Self> {
+        let (told, queue) = channel();
+        let plane = Plane {
+            config,
+            events,
+            told: told.clone(),
+            dataplane: None,
+            watched: None,
+            table: Arc::default(),
+            identity: None,
+            generation: 0,
+            started: Instant::now(),
+            retry: None,
+            wait: RETRY_MIN,
+            refused: BTreeSet::new(),
+        };
+        let thread = Builder::new()
+            .name("plane".to_owned())
+            .stack_size(256 << 10)
+            .spawn(move || plane.run(&queue))?;
+        Ok(Self { told, thread })
+    }
+
+    /// Applies a routing table and logs any route that was omitted from it. The result arrives as
+    /// [`Event::RoutesApplied`] for this generation or a newer one.
+    pub(super) fn set(&self, generation: u64, table: Arc<RouteTable>, left_out: Option<BadRoute>) {
+        if let Some(err) = left_out {
+            log::error!("the proxy cannot carry all that is published: {err}");
+        }
+        if self.told.send(Told::Table { generation, table }).is_err() {
+            log::error!("the proxy's thread is gone");
+        }
+    }
+
+    /// Sets the credentials that the proxy uses with other nodes' proxies.
+    pub(super) fn identify(&self, identity: Identity) {
+        if self.told.send(Told::Identity(identity)).is_err() {
+            log::error!("the proxy's thread is gone");
+        }
+    }
+
+    /// Stops the thread. The proxy keeps running with its last table.
+    pub(super) fn finish(self) {
+        if self.told.send(Told::Finish).is_err() || self.thread.join().is_err() {
+            log::error!("the proxy's thread ended badly");
+        }
+    }
+}
+
+struct Plane {
+    config: DataplaneConfig,
+    events: Events,
+    told: Sender<Told>,
+    dataplane: Option<Dataplane>,
+    /// Process id of the proxy being watched for exit.
+    watched: Option<u32>,
+    table: Arc<RouteTable>,
+    /// The credentials used with other nodes' proxies.
+    identity: Option<Identity>,
+    generation: u64,
+    /// When the proxy was first reached.
+    started: Instant,
+    /// When to retry the table. `None` while it is fully applied.
+    retry: Option<Instant>,
+    /// The next backoff delay.
+    wait: Duration,
+    /// Ports whose failure has already been logged.
+    refused: BTreeSet<ListenKey>,
+}
+
+impl Plane {
+    fn run(mut self, queue: &Receiver<Told>) {
+        loop {
+            let due = self.retry.map(|at| at.saturating_duration_since(Instant::now()));
+            let first = match due.map(|wait| queue.recv_timeout(wait)) {
+                None => queue.recv().ok(),
+                Some(Ok(told)) => Some(told),
+                Some(Err(RecvTimeoutError::Timeout)) => None,
+                Some(Err(RecvTimeoutError::Disconnected)) => return,
+            };
+            let late = first.is_none();
+            if late && self.retry.is_none() {
+                return;
+            }
+            let (mut next, mut changed) = (first, late);
+            while let Some(told) = next {
+                match told {
+                    Told::Finish => return,
+                    Told::Ended(pid) if self.watched == Some(pid) => {
+                        log::warn!("the proxy (process {pid}) has ended; starting another one");
+                        (self.watched, self.dataplane) = (None, None);
+                        if self.started.elapsed() < SOUND_AFTER {
+                            self.try_later();
+                        } else {
+                            (self.wait, changed) = (RETRY_MIN, true);
+                        }
+                    }
+                    Told::Ended(_) => {}
+                    Told::Identity(identity) => {
+                        if self.identity.as_ref() != Some(&identity) {
+                            self.identity = Some(identity);
+                            changed |= self.dataplane.is_some();
+                        }
+                    }
+                    Told::Table { generation, table } => {
+                        (self.generation, self.table) = (generation, table);
+                        changed = true;
+                    }
+                }
+                next = queue.try_recv().ok();
+            }
+            if changed {
+                let refused = self.apply();
+                let event = Event::RoutesApplied { generation: self.generation, refused };
+                if self.events.send_blocking(event).is_err() {
+                    return;
+                }
+            }
+        }
+    }
+
+    fn try_later(&mut self) {
+        self.retry = Some(Instant::now() + self.wait);
+        self.wait = (self.wait * 2).min(RETRY_MAX);
+    }
+
+    fn apply(&mut self) -> Vec<RefusedPort> {
+        self.retry = None;
+        match self.try_apply() {
+            Ok(refused) => refused,
+            Err(err) => {
+                self.dataplane = None;
+                self.try_later();
+                let reason = chain::text(&err);
+                log::error!("{reason}");
+                self.table
+                    .listeners()
+                    .map(|listener| {
+                        refused(&listener.key, format!("port {}: {reason}", listener.key))
+                    })
+                    .collect()
+            }
+        }
+    }
+
+    fn try_apply(&mut self) -> Result<Vec<RefusedPort>, DataplaneError> {
+        if self.dataplane.is_none() {
+            self.dataplane = if self.table.is_empty() {
+                Dataplane::connect(self.config.clone())?
+            } else {
+                Some(Dataplane::connect_or_spawn(self.config.clone())?)
+            };
+        }
+        let Some(dataplane) = &mut self.dataplane else { return Ok(Vec::new()) };
+        dataplane.identify(self.identity.clone());
+        let applied = dataplane.set_routes(&self.table)?;
+        let pid = dataplane.welcome().map(|welcome| welcome.pid);
+        self.watch(pid);
+        if applied.omitted > 0 {
+            log::warn!("{} more ports cannot be opened", applied.omitted);
+        }
+        // Retry, since a port in use may be released. For a port without a local task, only the log
+        // shows the error.
+        self.retry = (!applied.errors.is_empty()).then(|| Instant::now() + RETRY_MAX);
+        for error in applied.errors.iter().filter(|error| !self.refused.contains(&error.key)) {
+            log::warn!("{error}");
+        }
+        self.refused = applied.errors.iter().map(|error| error.key).collect();
+        Ok(applied.errors.iter().map(|error| refused(&error.key, error.to_string())).collect())
+    }
+
+    /// Spawns a thread that waits for the proxy to exit.
+    fn watch(&mut self, pid: Option<u32>) {
+        let Some(pid) = pid else { return };
+        if self.watched == Some(pid) {
+            return;
+        }
+        let told = self.told.clone();
+        let spawned = crate::host::process::pidfd(pid).and_then(|fd| {
+            Builder::new().name("plane-watch".to_owned()).stack_size(64 << 10).spawn(move || {
+                let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
+                while let Err(nix::errno::Errno::EINTR) = poll(&mut fds, PollTimeout::NONE) {}
+                if told.send(Told::Ended(pid)).is_err() {
+                    log::debug!("the proxy ended after the daemon's thread for it");
+                }
+            })
+        });
+        match spawned {
+            Ok(_) => (self.watched, self.started) = (Some(pid), Instant::now()),
+            Err(err) => log::warn!("cannot wait for the end of the proxy: {err}"),
+        }
+    }
+}
+
+fn refused(key: &ListenKey, reason: String) -> RefusedPort {
+    RefusedPort { key: *key, reason }
+}

@@ -1,0 +1,123 @@
+//! The node's identity file, whose presence at startup decides whether the node is in a swarm.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{ClusterId, NodeId};
+use crate::daemon::handle::InitRequest;
+use crate::host::address;
+use crate::host::disk::ledger;
+use crate::model::wire::{self, Kind};
+
+/// Format version of [`Identity`]. Version 1 lacked `foreign`.
+const IDENTITY_VERSION: u16 = 2;
+
+/// A node's identity, stored in `node/identity`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::daemon) struct Identity {
+    pub(in crate::daemon) node: NodeId,
+    pub(in crate::daemon) cluster: ClusterId,
+    /// The `address:port` at which other nodes reach this one.
+    pub(in crate::daemon) advertise: String,
+    /// The `address:port` to listen on.
+    pub(in crate::daemon) listen: String,
+    /// Set while a `leave` is in progress, so that the next start completes the cleanup.
+    pub(in crate::daemon) leaving: bool,
+    /// The advertise address did not belong to this host when it was configured. A router forwards
+    /// it, so it stays valid when the host's own address changes.
+    pub(in crate::daemon) foreign: bool,
+}
+
+/// Version 1 of [`Identity`].
+#[derive(Deserialize)]
+struct First {
+    node: NodeId,
+    cluster: ClusterId,
+    advertise: String,
+    listen: String,
+    leaving: bool,
+}
+
+impl Identity {
+    pub(in crate::daemon) fn path(data_root: &Path) -> PathBuf {
+        data_root.join("node/identity")
+    }
+
+    /// Reads the identity. Returns `None` if the node is not in a swarm.
+    pub(in crate::daemon) fn read(data_root: &Path) -> Result<Option<Self>, ledger::LedgerError> {
+        let path = Self::path(data_root);
+        let Some((1, payload)) = ledger::load(&path, Kind::NODE)? else {
+            return ledger::read(&path, Kind::NODE, IDENTITY_VERSION);
+        };
+        let frame = wire::Frame { kind: Kind::NODE, version: 1, payload: &payload };
+        let first = frame.decode(Kind::NODE, 1);
+        let First { node, cluster, advertise, listen, leaving } =
+            first.map_err(|source| ledger::LedgerError::Decode { path, source })?;
+        Ok(Some(Self { node, cluster, advertise, listen, leaving, foreign: false }))
+    }
+
+    /// Persists the identity.
+    pub(in crate::daemon) fn write(&self, data_root: &Path) -> Result<(), ledger::LedgerError> {
+        ledger::write(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION, self)
+    }
+}
+
+/// Whether `advertise` is an IP address that does not belong to this host.
+pub(in crate::daemon) fn is_foreign(advertise: &str) -> bool {
+    let ip = advertise.parse::<SocketAddr>().map(|address| address.ip());
+    ip.is_ok_and(|ip| !address::is_own(ip))
+}
+
+/// Validates the advertise and listen addresses of an `init` and fills in defaults.
+///
+/// # Errors
+/// Docker's message if an address is invalid or none can be chosen.
+pub(in crate::daemon) fn addresses(request: &InitRequest) -> Result<(String, String), String> {
+    let (advertise, listen) = address::choose(&request.advertise, &request.listen)?;
+    address::check_free(&listen)?;
+    Ok((advertise, listen))
+}
+
+/// Validates the addresses of a `join`. Without an advertise address only the port is advertised,
+/// and the manager uses the connection's source address.
+///
+/// # Errors
+/// As [`addresses`].
+pub(in crate::daemon) fn join_addresses(
+    advertise: &str,
+    listen: &str,
+) -> Result<(String, String), String> {
+    if !advertise.is_empty() {
+        let (advertise, listen) = address::choose(advertise, listen)?;
+        address::check_free(&listen)?;
+        return Ok((advertise, listen));
+    }
+    let (_, listen) = address::choose("127.0.0.1", listen)?;
+    address::check_free(&listen)?;
+    let port = listen.rsplit_once(':').map_or(listen.as_str(), |(_, port)| port);
+    Ok((format!(":{port}"), listen))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_a_version_1_identity() {
+        let dir = std::env::temp_dir().join(format!("skep-identity-{}", std::process::id()));
+        std::fs::create_dir_all(dir.join("node")).unwrap();
+        let (node, cluster) = (NodeId::new(1), ClusterId::new(2));
+        let first = (node, cluster, "10.0.0.1:2377", "0.0.0.0:2377", true);
+        ledger::write(&Identity::path(&dir), Kind::NODE, 1, &first).unwrap();
+        let read = Identity::read(&dir).unwrap().unwrap();
+        assert_eq!((read.node, read.leaving, read.foreign), (node, true, false));
+        let next = Identity { foreign: true, leaving: false, ..read };
+        next.write(&dir).unwrap();
+        assert_eq!(Identity::read(&dir).unwrap(), Some(next));
+        std::fs::remove_dir_all(&dir).unwrap();
+        assert!(is_foreign("192.0.2.1:2377"));
+        assert!(!is_foreign("127.0.0.1:2377") && !is_foreign(":2377"));
+    }
+}

@@ -1,0 +1,269 @@
+//! The thread that writes the Raft log. Each batch costs one write and one fdatasync.
+//!
+//! The queue is unbounded because the manager limits its entries in flight. Everything queued when
+//! the thread wakes is written as one batch.
+//!
+//! **Invariant:** after a failed write, no batch is written until the event loop sends
+//! [`Write::Resume`]. Batches queued before then depend on entries that were not written, and the
+//! manager will propose different entries with the same indexes, so an acknowledgement would be
+//! ambiguous.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::{Builder, JoinHandle};
+
+use async_channel::Sender as Events;
+
+use crate::base::chain;
+use crate::daemon::handle::Event;
+use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
+use crate::host::stored_level;
+use crate::logic::raft::codec;
+use crate::logic::raft::io::{self as raft, Snapshot, Ticket};
+use crate::model::wire::LogRecord;
+
+/// A request to the log thread.
+#[derive(Debug)]
+pub(in crate::daemon) enum Write {
+    /// Persist these writes in order.
+    Batch(Vec<Persist>),
+    /// Save this snapshot and compact the log up to it.
+    Snapshot(Snapshot),
+    /// Set the cluster's feature level for subsequent writes.
+    FeatureLevel(u32),
+    /// The manager has handled the failed write, so subsequent writes follow what is on disk.
+    Resume,
+}
+
+/// One write requested by the manager.
+#[derive(Debug)]
+pub(in crate::daemon) struct Persist {
+    pub(in crate::daemon) ticket: Ticket,
+    pub(in crate::daemon) write: raft::Write,
+    /// Whether the write may use the reserved space when the disk is full.
+    pub(in crate::daemon) urgent: bool,
+}
+
+/// The event loop's handle to the log thread. Dropping it lets the thread drain its queue and exit.
+#[derive(Debug)]
+pub(in crate::daemon) struct LogThread {
+    writes: Option<Sender<Write>>,
+    feature_level: u32,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl LogThread {
+    pub(in crate::daemon) fn start(
+        wal: Wal,
+        dir: PathBuf,
+        events: Events<Event>,
+    ) -> std::io::Result<Self> {
+        let (writes, queue) = channel();
+        let thread = Builder::new()
+            .name("log".to_owned())
+            .stack_size(256 << 10)
+            .spawn(move || run(wal, &dir, &queue, &events))?;
+        Ok(Self { writes: Some(writes), feature_level: 0, thread: Some(thread) })
+    }
+
+    /// Queues a request. The result arrives as an [`Event`].
+    pub(in crate::daemon) fn write(&self, write: Write) {
+        if let Some(writes) = &self.writes
+            && writes.send(write).is_err()
+        {
+            log::error!("the log's thread is gone; nothing more can be acknowledged");
+        }
+    }
+
+    /// Sets the cluster's feature level for subsequent writes.
+    pub(in crate::daemon) fn set_feature_level(&mut self, level: u32) {
+        if std::mem::replace(&mut self.feature_level, level) != level {
+            self.write(Write::FeatureLevel(level));
+        }
+    }
+
+    /// Waits until everything queued is written.
+    pub(in crate::daemon) fn finish(mut self) {
+        self.writes = None;
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            log::error!("the log's thread ended badly");
+        }
+    }
+}
+
+fn run(wal: Wal, dir: &Path, queue: &Receiver<Write>, events: &Events<Event>) {
+    let mut writer = Writer { wal, refused: false };
+    let mut next = queue.recv().ok();
+    while let Some(write) = next.take() {
+        let told = match write {
+            Write::Batch(mut batch) => {
+                loop {
+                    match queue.try_recv() {
+                        Ok(Write::Batch(more)) => batch.extend(more),
+                        Ok(other) => {
+                            next = Some(other);
+                            break;
+                        }
+                        Err(_) => break,
+                    }
+                }
+                writer.persist(batch)
+            }
+            Write::Snapshot(snapshot) => vec![writer.save(&snapshot)],
+            Write::FeatureLevel(level) => {
+                writer.wal.set_feature_level(level);
+                if let Err(err) = stored_level::record(dir, level) {
+                    log::warn!("cannot record the feature level: {}", chain::text(&err));
+                }
+                Vec::new()
+            }
+            Write::Resume => {
+                writer.refused = false;
+                Vec::new()
+            }
+        };
+        for event in told {
+            if events.send_blocking(event).is_err() {
+                return;
+            }
+        }
+        if next.is_none() {
+            next = queue.recv().ok();
+        }
+    }
+}
+
+struct Writer {
+    wal: Wal,
+    /// A batch failed and the manager has not acknowledged that yet.
+    refused: bool,
+}
+
+/// Writes that are persisted atomically.
+#[derive(Default)]
+struct Group {
+    first: Ticket,
+    last: Ticket,
+    records: Vec<LogRecord>,
+    bytes: usize,
+    urgent: bool,
+}
+
+impl Writer {
+    fn persist(&mut self, batch: Vec<Persist>) -> Vec<Event> {
+        if self.refused {
+            return Vec::new();
+        }
+        let mut told = Vec::new();
+        let mut group: Option<Group> = None;
+        for Persist { ticket, write, urgent } in batch {
+            match write {
+                raft::Write::Log { hard_state, entries, healed } => {
+                    let mut records: Vec<LogRecord> =
+                        hard_state.map(LogRecord::HardState).into_iter().collect();
+                    for entry in &entries {
+                        match codec::to_record(entry) {
+                            Ok(record) => records.push(LogRecord::Entry(record)),
+                            // Not expected: the entry was validated when it was proposed or
+                            // received.
+                            Err(error) => {
+                                self.refused = true;
+                                let reason = error.to_string();
+                                told.push(Event::PersistRefused { ticket, reason });
+                                return told;
+                            }
+                        }
+                    }
+                    records.extend(healed.then_some(LogRecord::CutHealed));
+                    let bytes = records.iter().map(LogRecord::size).sum::<usize>();
+                    let full = |group: &mut Group| group.bytes + bytes > APPEND_BYTES_MAX;
+                    if let Some(ready) = group.take_if(full)
+                        && !self.append(ready, &mut told)
+                    {
+                        return told;
+                    }
+                    let group = group.get_or_insert_with(|| Group {
+                        first: ticket,
+                        urgent,
+                        ..Group::default()
+                    });
+                    group.records.extend(records);
+                    group.bytes += bytes;
+                    group.urgent &= urgent;
+                    group.last = ticket;
+                }
+                raft::Write::Snapshot { snapshot, hard_state } => {
+                    if let Some(ready) = group.take()
+                        && !self.append(ready, &mut told)
+                    {
+                        return told;
+                    }
+                    let written = self
+                        .wal
+                        .append(&[LogRecord::HardState(hard_state)])
+                        .and_then(|()| self.install(&snapshot));
+                    if !self.tell(ticket, ticket, written, &mut told) {
+                        return told;
+                    }
+                }
+            }
+        }
+        if let Some(ready) = group {
+            self.append(ready, &mut told);
+        }
+        told
+    }
+
+    /// Writes a group. Returns false if the write failed.
+    fn append(&mut self, group: Group, told: &mut Vec<Event>) -> bool {
+        let Group { first, last, records, urgent, .. } = group;
+        let wal = &mut self.wal;
+        let written = if urgent { wal.append_urgent(&records) } else { wal.append(&records) };
+        self.tell(first, last, written, told)
+    }
+
+    fn tell(
+        &mut self,
+        first: Ticket,
+        last: Ticket,
+        written: Result<(), WalError>,
+        told: &mut Vec<Event>,
+    ) -> bool {
+        match written {
+            Ok(()) => {
+                told.push(Event::Persisted { ticket: last });
+                true
+            }
+            Err(err) => {
+                let reason = chain::text(&err);
+                log::error!("cannot write the log: {reason}");
+                self.refused = true;
+                told.push(Event::PersistRefused { ticket: first, reason });
+                false
+            }
+        }
+    }
+
+    fn install(&mut self, snapshot: &Snapshot) -> Result<(), WalError> {
+        let data = codec::to_snapshot(&snapshot.members, &snapshot.data).map_err(|error| {
+            let bytes = snapshot.data.len();
+            log::error!("cannot encode a snapshot: {error}");
+            WalError::Snapshot { bytes, index: snapshot.index, newest: 0 }
+        })?;
+        self.wal.save_snapshot(snapshot.index, snapshot.term, &data)?;
+        self.wal.compact(snapshot.index).map(|_removed| ())
+    }
+
+    fn save(&mut self, snapshot: &Snapshot) -> Event {
+        let index = snapshot.index;
+        match self.install(snapshot) {
+            Ok(()) => Event::SnapshotSaved { index },
+            Err(err) => {
+                log::error!("cannot save a snapshot: {}", chain::text(&err));
+                Event::SnapshotRefused { index }
+            }
+        }
+    }
+}

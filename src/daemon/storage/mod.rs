@@ -1,0 +1,7 @@
+//! What a node persists: its identity, task records, the Raft log and cached cluster data.
+
+pub(super) mod identity;
+pub(super) mod log_thread;
+pub(super) mod mesh_cache;
+pub(super) mod records;
+pub(super) mod writer;

@@ -1,0 +1,256 @@
+//! The worker's persistent state. Each task has a record in `tasks/ID/task`, which is read at
+//! startup and written before any of the task's resources are created, so that every resource has
+//! an owner. `node/worker` holds the fence of the newest leader seen.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::TaskId;
+use crate::host::disk::layout::DataRoot;
+use crate::host::disk::ledger::{self, LedgerError};
+use crate::host::images::InUse;
+use crate::logic::manager::io::Fence;
+use crate::model::digest::Digest;
+use crate::model::network::Network;
+use crate::model::task::Task;
+use crate::model::wire::{Frame, Kind};
+use crate::model::{v1, v2};
+
+/// Version of [`TaskRecord`].
+const RECORD_VERSION: u16 = 3;
+
+/// One task's record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::daemon) struct TaskRecord {
+    /// The task, with its desired state and, once it has ended, its final status.
+    pub(in crate::daemon) task: Task,
+    /// The task's networks, stored so that a node can boot without a manager.
+    pub(in crate::daemon) networks: Vec<Network>,
+    /// For a replacement task that this worker created itself, its sequence number until a manager
+    /// adopts it.
+    pub(in crate::daemon) own: Option<u32>,
+    /// Fence of the assignment.
+    pub(in crate::daemon) fence: Fence,
+    /// Id of the container's image, which protects it from pruning.
+    pub(in crate::daemon) image: Digest,
+    /// The boot in which the container was created.
+    pub(in crate::daemon) boot: String,
+}
+
+/// Version 2 of [`TaskRecord`].
+#[derive(Deserialize)]
+struct TaskRecordV2 {
+    task: v2::Task,
+    networks: Vec<v2::Network>,
+    own: Option<u32>,
+    fence: Fence,
+    image: Digest,
+    boot: String,
+}
+
+impl From<TaskRecordV2> for TaskRecord {
+    fn from(old: TaskRecordV2) -> Self {
+        Self {
+            task: old.task.into(),
+            networks: v2::all(old.networks),
+            own: old.own,
+            fence: old.fence,
+            image: old.image,
+            boot: old.boot,
+        }
+    }
+}
+
+/// Version 1 of [`TaskRecord`].
+#[derive(Deserialize)]
+struct TaskRecordV1 {
+    task: v1::Task,
+    fence: Fence,
+    image: Digest,
+    boot: String,
+}
+
+impl From<TaskRecordV1> for TaskRecord {
+    fn from(old: TaskRecordV1) -> Self {
+        // Only single-node swarms wrote this version, so the networks arrive immediately from the
+        // local manager.
+        let (networks, own) = (Vec::new(), None);
+        let task = old.task.into();
+        Self { task, networks, own, fence: old.fence, image: old.image, boot: old.boot }
+    }
+}
+
+impl TaskRecord {
+    fn path(data: &DataRoot, task: TaskId) -> PathBuf {
+        data.task(task).join("task")
+    }
+
+    /// Reads the record of a task; `None` when there is none.
+    pub(in crate::daemon) fn read(
+        data: &DataRoot,
+        task: TaskId,
+    ) -> Result<Option<Self>, LedgerError> {
+        let path = Self::path(data, task);
+        let Some((version, payload)) = ledger::load(&path, Kind::TASK)? else { return Ok(None) };
+        let frame = Frame { kind: Kind::TASK, version, payload: &payload };
+        let record = match version {
+            1 => frame.decode::<TaskRecordV1>(Kind::TASK, 1).map(Into::into),
+            2 => frame.decode::<TaskRecordV2>(Kind::TASK, 2).map(Into::into),
+            _ => frame.decode(Kind::TASK, RECORD_VERSION),
+        };
+        record.map(Some).map_err(|source| LedgerError::Decode { path, source })
+    }
+
+    /// Persists the record. The task's directory must exist.
+    pub(in crate::daemon) fn write(&self, data: &DataRoot) -> Result<(), LedgerError> {
+        ledger::write(&Self::path(data, self.task.id), Kind::TASK, RECORD_VERSION, self)
+    }
+}
+
+/// Format version of the fence file.
+const FENCE_VERSION: u16 = 1;
+
+fn fence_path(data: &DataRoot) -> PathBuf {
+    data.node().join("worker")
+}
+
+/// Reads the persisted fence, or the lowest one if there is none.
+pub(in crate::daemon) fn read_fence(data: &DataRoot) -> Result<Fence, LedgerError> {
+    let kept = ledger::read(&fence_path(data), Kind::WORKER, FENCE_VERSION)?;
+    Ok(kept.unwrap_or_default())
+}
+
+/// Persists the fence.
+pub(in crate::daemon) fn write_fence(data: &DataRoot, fence: Fence) -> Result<(), LedgerError> {
+    ledger::write(&fence_path(data), Kind::WORKER, FENCE_VERSION, &fence)
+}
+
+/// Removes the fence, since another cluster's epochs and terms start over.
+pub(in crate::daemon) fn remove_fence(data: &DataRoot) -> Result<(), LedgerError> {
+    ledger::remove(&fence_path(data))
+}
+
+/// Lists the tasks that have a directory, sorted. Ignores other entries.
+pub(in crate::daemon) fn folders(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
+    let entries = match std::fs::read_dir(data.tasks()) {
+        Ok(entries) => entries,
+        Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(err) => return Err(err),
+    };
+    let mut tasks = Vec::new();
+    for entry in entries {
+        if let Some(task) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) {
+            tasks.push(task);
+        }
+    }
+    tasks.sort_unstable();
+    Ok(tasks)
+}
+
+/// Returns the images used by tasks, each with the id of one of those tasks. Fails if a record is
+/// unreadable; its image is then unknown, so the caller must not remove any.
+pub(in crate::daemon) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
+    let tasks = folders(data).map_err(RecordsError::List)?;
+    let mut used = InUse::new();
+    for task in tasks {
+        match TaskRecord::read(data, task) {
+            Ok(Some(record)) => {
+                used.insert(record.image, task.to_string());
+            }
+            Ok(None) => {}
+            Err(source) => return Err(RecordsError::Read { task, source }),
+        }
+    }
+    Ok(used)
+}
+
+/// Reads this node's tasks from their records.
+pub(in crate::daemon) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, RecordsError> {
+    let tasks = folders(data).map_err(RecordsError::List)?.into_iter();
+    let read = |task| match TaskRecord::read(data, task) {
+        Ok(record) => Ok(record.map(|record| Arc::new(record.task))),
+        Err(source) => Err(RecordsError::Read { task, source }),
+    };
+    tasks.filter_map(|task| read(task).transpose()).collect()
+}
+
+/// Why the task records could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::daemon) enum RecordsError {
+    #[error("cannot list the task folders")]
+    List(#[source] std::io::Error),
+    #[error("cannot read what is known of task {task}")]
+    Read {
+        task: TaskId,
+        #[source]
+        source: LedgerError,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::{ExpectFile, expect_file};
+
+    use super::*;
+    use crate::model::sample;
+
+    fn record(task: Task, networks: Vec<Network>, own: Option<u32>) -> TaskRecord {
+        let fence = Fence { epoch: 1, term: 2, index: 300 };
+        let (image, boot) = (Digest([7; 32]), "boot".to_owned());
+        TaskRecord { task, networks, own, fence, image, boot }
+    }
+
+    fn bytes_of(file: &ExpectFile) -> Vec<u8> {
+        let text: String = file.data().chars().filter(|c| !c.is_whitespace()).collect();
+        let pairs = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
+        pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
+    }
+
+    /// A difference means that an older release's tasks would be lost. Add a new record version
+    /// instead.
+    #[test]
+    fn task_record_encoding_is_stable() {
+        let folder = std::env::temp_dir().join(format!("skep-records-{}", std::process::id()));
+        let data = DataRoot::prepare(&folder).unwrap();
+        let written = record(sample::task(), vec![sample::network()], Some(3));
+        let id = written.task.id;
+        let path = TaskRecord::path(&data, id);
+        std::fs::create_dir_all(data.task(id)).unwrap();
+        written.write(&data).unwrap();
+        let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let lines: Vec<String> = std::fs::read(&path).unwrap().chunks(32).map(line).collect();
+        let now = expect_file!["../../tests/data/wire/task-record-3.hex"];
+        now.assert_eq(&(lines.join("\n") + "\n"));
+        assert_eq!(TaskRecord::read(&data, id).unwrap(), Some(written));
+
+        let v2 = record(sample::task_v2(), vec![sample::network_v2()], Some(3));
+        let v1 = record(sample::task_v1(), Vec::new(), None);
+        for (file, expected) in [
+            (expect_file!["../../tests/data/wire/task-record-2.hex"], v2),
+            (expect_file!["../../tests/data/wire/task-record-1.hex"], v1),
+        ] {
+            std::fs::write(&path, bytes_of(&file)).unwrap();
+            assert_eq!(TaskRecord::read(&data, id).unwrap(), Some(expected));
+        }
+        std::fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn fence_encoding_is_stable() {
+        let folder = std::env::temp_dir().join(format!("skep-fence-{}", std::process::id()));
+        let data = DataRoot::prepare(&folder).unwrap();
+        assert_eq!(read_fence(&data).unwrap(), Fence::default());
+        let fence = Fence { epoch: 1, term: 2, index: 300 };
+        write_fence(&data, fence).unwrap();
+        let bytes = std::fs::read(fence_path(&data)).unwrap();
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        expect_file!["../../tests/data/wire/worker-fence-1.hex"].assert_eq(&(hex + "\n"));
+        assert_eq!(read_fence(&data).unwrap(), fence);
+        remove_fence(&data).unwrap();
+        remove_fence(&data).unwrap();
+        assert_eq!(read_fence(&data).unwrap(), Fence::default());
+        std::fs::remove_dir_all(&folder).unwrap();
+    }
+}
