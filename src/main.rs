@@ -10,13 +10,13 @@ use skep::cli::{self, Hooks, Needed, StartOptions};
 use skep::daemon::handle::Handle;
 use skep::daemon::options::{EXEC_ROOT_DEFAULT, Options};
 use skep::daemon::{Fatal, StopApi};
-use skep::host::heap::Heap;
-use skep::host::installed::{Running, has_left_something, is_packaged};
+use skep::host::install::installed::{Running, has_left_something, is_packaged};
+use skep::host::install::start::{self, DaemonOptions};
+use skep::host::install::systemd;
+use skep::host::install::uninstall::Binary;
+use skep::host::install::upgrade::Upgraded;
+use skep::host::os::heap::Heap;
 use skep::host::prerequisites::{self, Verdict};
-use skep::host::start::{self, DaemonOptions};
-use skep::host::systemd;
-use skep::host::uninstall::Binary;
-use skep::host::upgrade::Upgraded;
 use skep::host::{self, address};
 use skep::model::cluster::FEATURE_LEVEL;
 
@@ -58,9 +58,9 @@ fn main() -> ExitCode {
     match words.split_first() {
         Some((&"proxy", rest)) => skep::proxy::run(rest),
         Some((&"hello", _)) => skep::hello::run(),
-        Some((&host::upgrade::LEVEL_FLAG, [])) => printed(&format!("{FEATURE_LEVEL}\n")),
-        Some((&host::upgrade::LEVEL_FLAG, [data_root])) => {
-            printed(&format!("{}\n", host::stored_level::required(Path::new(data_root))))
+        Some((&host::install::upgrade::LEVEL_FLAG, [])) => printed(&format!("{FEATURE_LEVEL}\n")),
+        Some((&host::install::upgrade::LEVEL_FLAG, [data_root])) => {
+            printed(&format!("{}\n", host::install::stored_level::required(Path::new(data_root))))
         }
         Some(_) | None => {
             let hooks = Hooks {
@@ -150,8 +150,8 @@ fn look_at_machine(data_root: &Path, with_ports: bool) -> Result<Vec<Needed>, St
 fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
     must_be_root()?;
     let (daemon, program) = installed(data_root)?;
-    let level = host::stored_level::required(data_root);
-    let done = host::upgrade::upgrade(file, &program, daemon.as_ref(), level)
+    let level = host::install::stored_level::required(data_root);
+    let done = host::install::upgrade::upgrade(file, &program, daemon.as_ref(), level)
         .map_err(|err| chain::text(&err))?;
     let Upgraded { old, new } = done;
     let mut message = match daemon {
@@ -181,8 +181,9 @@ fn uninstall(data_root: &Path) -> Result<String, String> {
     must_be_root()?;
     let (daemon, program) = installed(data_root)?;
     let exec_root = daemon.as_ref().map_or(Path::new(EXEC_ROOT_DEFAULT), Running::exec_root);
-    let binary = host::uninstall::uninstall(data_root, exec_root, &program, daemon.as_ref())
-        .map_err(|err| chain::text(&err))?;
+    let binary =
+        host::install::uninstall::uninstall(data_root, exec_root, &program, daemon.as_ref())
+            .map_err(|err| chain::text(&err))?;
     let program = program.display();
     Ok(match binary {
         Binary::Removed => "skep is removed from this machine.".to_owned(),

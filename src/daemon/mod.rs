@@ -84,7 +84,7 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
         }
     };
     if let Some(file) = &options.clock_offset {
-        host::clock::set_wrong_by(file.clone());
+        host::os::clock::set_wrong_by(file.clone());
     }
     // Use Docker's umask. With one inherited from a hardened shell, only root could read a
     // container's files.
@@ -100,7 +100,7 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
 }
 
 fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
-    if let Err(err) = host::process::raise_files() {
+    if let Err(err) = host::os::process::raise_files() {
         log::warn!("the limit of open files stays as it is: {err}");
     }
     lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
@@ -133,16 +133,16 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
         if api.is_none() {
             let handle = Handle::new(Arc::clone(&shared));
             api = Some(start_api(handle, &socket, &options.exec_root.join("api.sock"))?);
-            host::upgrade::settle();
-            host::notify::ready();
+            host::install::upgrade::settle();
+            host::install::notify::ready();
             follow_release();
             log::info!("ready on {}", socket.display());
         }
         Ok(())
     };
     let lives = lives(&host, &shared, &events, identity, &mut start);
-    smol::future::block_on(smol::future::or(lives, host::notify::alive()))?;
-    host::notify::stopping();
+    smol::future::block_on(smol::future::or(lives, host::install::notify::alive()))?;
+    host::install::notify::stopping();
     if let Some(stop) = api {
         stop();
     }
@@ -154,11 +154,11 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
 /// it.
 fn follow_release() {
     let renew = || {
-        if let Err(err) = host::systemd::renew() {
+        if let Err(err) = host::install::systemd::renew() {
             log::warn!("the daemon's unit stays as it is: {}", chain::text(&err));
         }
     };
-    if host::systemd::is_booted()
+    if host::install::systemd::is_booted()
         && let Err(err) = std::thread::Builder::new().name("units".to_owned()).spawn(renew)
     {
         log::warn!("the daemon's unit stays as it is: {err}");

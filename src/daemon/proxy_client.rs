@@ -231,7 +231,7 @@ impl Plane {
             return;
         }
         let told = self.told.clone();
-        let spawned = crate::host::process::pidfd(pid).and_then(|fd| {
+        let spawned = crate::host::os::process::pidfd(pid).and_then(|fd| {
             Builder::new().name("plane-watch".to_owned()).stack_size(64 << 10).spawn(move || {
                 let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
                 while let Err(nix::errno::Errno::EINTR) = poll(&mut fds, PollTimeout::NONE) {}

@@ -14,9 +14,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, sethostname};
 
 use super::{Result, failed};
+use crate::host::install::start::{self, DaemonOptions};
 use crate::host::net::{enter_or_create, unpin};
 use crate::host::netlink::{NetlinkError, Route, RouteKind, Socket, VethPair};
-use crate::host::start::{self, DaemonOptions};
 
 /// Where `ip netns` looks for namespaces too.
 const NETNS: &str = "/run/netns";

@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::host::failpoint::{self, Point};
-use crate::host::seqpacket::{Channel, ControlError, Deadline};
+use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
 use crate::model::control::parts::changes;
 use crate::model::control::{
     Applied, Hello, Identity, Message, PeerStats, PortError, Reason, RouteStats, Shutdown, Totals,

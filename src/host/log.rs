@@ -15,8 +15,8 @@ use std::sync::{Mutex, PoisonError};
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 
-use super::clock;
 use crate::base::escape;
+use crate::host::os::clock;
 
 /// Size at which the log file is rotated to `NAME.1`.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -1,35 +1,19 @@
 //! Side effects: all code that blocks, can fail on I/O or is nondeterministic.
 
 pub mod address;
-pub mod alarm;
-pub mod cgroup_home;
-pub mod child;
-pub mod clock;
 pub mod dataplane;
-pub mod device_events;
 pub mod disk;
-pub mod entropy;
 pub mod failpoint;
 pub mod gossip;
-pub mod heap;
 pub mod images;
-pub mod installed;
+pub mod install;
 pub mod log;
-pub mod mount_table;
 pub mod net;
 pub mod netlink;
-pub mod notify;
+pub mod os;
 pub mod peers;
 pub mod pki;
 pub mod prerequisites;
-pub mod process;
 pub mod runtime;
 pub mod sealed_copies;
-pub mod seqpacket;
-pub mod start;
-pub mod stored_level;
-pub mod systemd;
-pub mod tree;
-pub mod uninstall;
-pub mod upgrade;
 pub mod vault;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use nix::sys::epoll::{EpollEvent, EpollFlags};
 
-use crate::host::seqpacket::{Channel, ControlError, accept_at};
+use crate::host::os::seqpacket::{Channel, ControlError, accept_at};
 use crate::model::control::parts::{BadGather, Gather, stats};
 use crate::model::control::{Applied, Message, Peers, Reason, Refused, Shutdown, Welcome};
 use crate::proxy::engine::Engine;

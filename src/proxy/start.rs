@@ -23,7 +23,7 @@ use nix::unistd::{ForkResult, dup2_stderr, dup2_stdin, dup2_stdout, fork, pipe2,
 
 use crate::base::id::TaskId;
 use crate::host::net::Names;
-use crate::host::seqpacket::{Channel, ControlError, Deadline, listen_at};
+use crate::host::os::seqpacket::{Channel, ControlError, Deadline, listen_at};
 use crate::model::control::{BUILD_CHARS_MAX, Message, PortError};
 use crate::model::route::{Backend, BadRoute, LISTENERS_MAX, ListenKey, Listener, Source};
 use crate::model::service::{Protocol, PublishMode};

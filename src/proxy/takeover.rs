@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::host::seqpacket::{Channel, ControlError, Deadline};
+use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
 use crate::model::control::parts::{Gather, changes};
 use crate::model::control::{HANDED_MAX, Handed, Hello, Identity, Message, Reason};
 use crate::model::route::{ListenKey, RouteTable};

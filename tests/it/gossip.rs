@@ -11,11 +11,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
-use skep::host::clock::Clock;
 use skep::host::gossip::{
     Config, Counter, Gossip, Key, Keys, Member, Nodes, STATE_BYTES_MAX, SetError, StartError,
     VALUE_BYTES_MAX,
 };
+use skep::host::os::clock::Clock;
 
 mod hostile;
 

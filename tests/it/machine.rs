@@ -157,7 +157,7 @@ fn upgrade_keeps_tasks_running_and_rolls_back_on_failure() {
         let inside: Vec<_> = fs::read_dir(&path).into_iter().flatten().flatten().collect();
         assert!(
             !path.exists(),
-            "{path:?} is still there, with {inside:?}: does host/uninstall.rs know these?"
+            "{path:?} is still there, with {inside:?}: does host/install/uninstall.rs know these?"
         );
     }
 }

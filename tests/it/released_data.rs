@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use skep::host::stored_level;
+use skep::host::install::stored_level;
 use skep::model::cluster::FEATURE_LEVEL;
 
 use crate::node::{Node, must};

@@ -8,8 +8,8 @@ use crate::base::time::Time;
 use crate::daemon::event_loop::reply;
 use crate::daemon::executor::steps::exit;
 use crate::daemon::handle::{Event, Failure};
-use crate::host::alarm::Alarm;
-use crate::host::clock::Clock;
+use crate::host::os::alarm::Alarm;
+use crate::host::os::clock::Clock;
 use crate::host::runtime::ExitEvent;
 
 /// Why the event loop woke up.

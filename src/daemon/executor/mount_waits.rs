@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::base::id::TaskId;
 use crate::daemon::event_loop::Events;
 use crate::daemon::handle::Event;
-use crate::host::mount_table;
+use crate::host::os::mount_table;
 use crate::logic::worker::io::{Input, Outcome};
 
 /// The mount point of each waiting task. A thread exits when no task holds its mount point.

@@ -19,16 +19,18 @@ use crate::daemon::security::rotation::check_life;
 use crate::daemon::storage::identity::{self, Identity};
 use crate::daemon::storage::records;
 use crate::daemon::storage::writer::StateWriter;
-use crate::host::clock::Clock;
 use crate::host::dataplane::{Dataplane, DataplaneConfig};
 use crate::host::disk::layout::{DataRoot, ExecRoot};
 use crate::host::disk::lock::RootLock;
+use crate::host::failpoint;
 use crate::host::failpoint::NoSuchPoint;
 use crate::host::images::{ImageStore, RegistryConfig};
 use crate::host::net::{Net, NetConfig};
+use crate::host::os::cgroup_home;
+use crate::host::os::clock::Clock;
+use crate::host::os::entropy;
 use crate::host::runtime::{Runtime, RuntimeConfig};
 use crate::host::sealed_copies::SealedCopies;
-use crate::host::{cgroup_home, entropy, failpoint};
 
 /// Timeout for the proxy to start or to apply a routing table.
 const PLANE_DEADLINE: Duration = Duration::from_secs(10);
@@ -316,7 +318,7 @@ pub(in crate::daemon) fn empty(folder: &std::path::Path) -> Result<(), Fatal> {
     };
     for entry in entries {
         let path = entry.map_err(failed)?.path();
-        crate::host::tree::remove_tree(&path).map_err(failed)?;
+        crate::host::os::tree::remove_tree(&path).map_err(failed)?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use super::{Heard, Shared};
 use crate::base::chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Span;
-use crate::host::clock;
+use crate::host::os::clock;
 use crate::host::peers::{self, DialError, answers, resolve};
 use crate::host::pki::{Credentials, CredentialsError, NodeKey, PkiError, Root};
 use crate::model::hop;

@@ -9,8 +9,8 @@ use async_io::Timer;
 use smol::future::or;
 
 use super::{Heard, Shared};
-use crate::host::device_events::DeviceEvents;
 use crate::host::netlink::AddressEvents;
+use crate::host::os::device_events::DeviceEvents;
 
 /// Debounce delay, since changes come in bursts.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -43,7 +43,7 @@ use crate::daemon::executor::execs::ExecWork;
 use crate::daemon::executor::logs::Said;
 use crate::daemon::executor::stale_images::StaleImages;
 use crate::daemon::handle::{Event, Runtime};
-use crate::host::clock::Clock;
+use crate::host::os::clock::Clock;
 use crate::host::peers::{Drain, Endpoint, Forwarder, Listener, Outbox, Seats};
 use crate::host::pki::{Credentials, PkiError, Root};
 use crate::host::vault::Vault;

@@ -14,7 +14,7 @@ use crate::base::time::{Span, Time};
 use crate::daemon::event_loop::proposals::Waiter;
 use crate::daemon::event_loop::{EventLoop, reply};
 use crate::daemon::handle::{Failure, LockChange, Reply};
-use crate::host::entropy;
+use crate::host::os::entropy;
 use crate::host::vault::{Turned, Vault, VaultError};
 use crate::logic::manager::io::Command;
 use crate::model::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};

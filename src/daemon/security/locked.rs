@@ -19,7 +19,7 @@ use crate::daemon::lifecycle::node::Host;
 use crate::daemon::lifecycle::start::Hands;
 use crate::daemon::storage::identity::Identity;
 use crate::host::address;
-use crate::host::alarm::Alarm;
+use crate::host::os::alarm::Alarm;
 use crate::host::vault::Locked;
 use crate::logic::worker::io::{Input, Output};
 use crate::model::unlock_key::UnlockKey;

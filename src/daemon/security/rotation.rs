@@ -16,7 +16,7 @@ use crate::daemon::event_loop::proposals::Waiter;
 use crate::daemon::handle::{Failure, TrustChange};
 use crate::daemon::security::credentials;
 use crate::daemon::sessions::leader::STALE_AGAIN;
-use crate::host::entropy;
+use crate::host::os::entropy;
 use crate::logic::manager::io::{Command, Reply};
 use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::node::Role;

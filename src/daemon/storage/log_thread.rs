@@ -17,7 +17,7 @@ use async_channel::Sender as Events;
 use crate::base::chain;
 use crate::daemon::handle::Event;
 use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
-use crate::host::stored_level;
+use crate::host::install::stored_level;
 use crate::logic::raft::codec;
 use crate::logic::raft::io::{self as raft, Snapshot, Ticket};
 use crate::model::wire::LogRecord;

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::host::disk::ledger::{self, LedgerError};
-use crate::host::entropy;
+use crate::host::os::entropy;
 use crate::model::wire::Kind;
 
 const FILE: &str = "generation";

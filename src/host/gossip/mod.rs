@@ -28,7 +28,7 @@ use nix::sys::socket::SockType;
 
 use crate::base::time::Time;
 use crate::host::address;
-use crate::host::clock::Clock;
+use crate::host::os::clock::Clock;
 
 mod carrier;
 mod check;

@@ -25,7 +25,7 @@ use super::seal::Salt;
 use super::shared::Shared;
 use super::{Member, generation};
 use crate::base::time::{Span, Time};
-use crate::host::entropy;
+use crate::host::os::entropy;
 
 /// Round interval. Each round contacts up to three live peers and one dead one.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -20,7 +20,7 @@ use super::platform::Platform;
 use super::record::{self, ImageRecord, LayerRecord, StoredImage, StoredNames};
 use super::registry::RegistryConfig;
 use crate::host::failpoint::{self, Point};
-use crate::host::tree::remove_tree;
+use crate::host::os::tree::remove_tree;
 use crate::model::digest::Digest;
 use crate::model::image_ref::Reference;
 

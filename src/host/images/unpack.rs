@@ -25,7 +25,7 @@ use super::error::{ImageError, Result};
 use super::limits::{Limited, Limits, SpaceGuard};
 use super::tar_stream::{Entry, Kind, TarStream, read_failed};
 use super::xattr;
-use crate::host::tree::remove_tree;
+use crate::host::os::tree::remove_tree;
 use crate::model::digest::Digest;
 
 /// Maximum length of an entry's path.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use crate::host::child::{self, ChildError};
+use crate::host::os::child::{self, ChildError};
 
 /// Timeout for one transaction, which blocks other table changes. The first one loads kernel
 /// modules, which is slow on small boards.

@@ -23,7 +23,7 @@ use smol::stream::StreamExt;
 use super::connection::{Connection, ConnectionError, Sender};
 use super::outbox::Drain;
 use super::{SILENCE_MAX, within};
-use crate::host::clock::Clock;
+use crate::host::os::clock::Clock;
 use crate::model::peer::{Call, End, Message};
 
 /// Interval at which a node pings the leader. Three missed pings are evidence that the node is

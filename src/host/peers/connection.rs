@@ -16,7 +16,7 @@ use smol::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use super::{SILENCE_MAX, within};
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::host::alarm::Alarm;
+use crate::host::os::alarm::Alarm;
 use crate::host::pki::Trust;
 use crate::model::peer::{Call, End, Message, Refusal, limit};
 use crate::model::schema::BASE_LEVEL;

@@ -9,7 +9,7 @@ use rustls::{ClientConfig, ServerConfig};
 use super::tls::{self, Accept};
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::host::clock;
+use crate::host::os::clock;
 use crate::host::pki::{Credentials, PkiError, Trust};
 use crate::model::peer::{Caller, Certified};
 use crate::model::validity::{Times, standing};

@@ -12,7 +12,7 @@ use super::key::made;
 use super::{NodeKey, PkiError, Request, Root};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
-use crate::host::entropy;
+use crate::host::os::entropy;
 use crate::model::node::Role;
 use crate::model::validity::{NO_END, Validity};
 

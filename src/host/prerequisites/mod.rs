@@ -14,14 +14,14 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::net::NftError;
-use super::net::trial::{self, Trial};
-use super::runtime::RuntimeError;
-use super::runtime::cgroup::Cgroups;
-use super::runtime::trial::{runc_version, try_overlay};
-use super::systemd;
 use crate::base::chain;
 use crate::base::units::human_size;
+use crate::host::install::systemd;
+use crate::host::net::NftError;
+use crate::host::net::trial::{self, Trial};
+use crate::host::runtime::RuntimeError;
+use crate::host::runtime::cgroup::Cgroups;
+use crate::host::runtime::trial::{runc_version, try_overlay};
 
 /// The oldest kernel that has all required system calls.
 const KERNEL_OLDEST: (u32, u32) = (5, 10);
@@ -208,7 +208,7 @@ fn cgroups(found: &mut Vec<Finding>) {
 
 fn runc(found: &mut Vec<Finding>) {
     let version = runc_version();
-    let hole = version.as_ref().ok().and_then(super::runtime::runc::RuncVersion::warning);
+    let hole = version.as_ref().ok().and_then(crate::host::runtime::runc::RuncVersion::warning);
     found.push(match hole {
         Some(warning) => Finding::new("runc", Verdict::Poor, warning),
         None => Finding::of("runc", version.map(|version| version.text)),

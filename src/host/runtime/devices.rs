@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::bundle::DeviceNode;
 use super::error::{Doing, RuntimeError};
-use crate::host::device_events::is_meant;
+use crate::host::os::device_events::is_meant;
 use crate::model::service::{ContainerSpec, Device};
 
 /// Device nodes of one container. A task with more is rejected.

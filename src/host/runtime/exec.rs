@@ -27,7 +27,7 @@ use super::overlay::make_dir;
 use super::rootdir::RootDir;
 use super::{Runtime, bundle, caps, prepare};
 use crate::base::exec_words::{FAILED, KEEP, PROCESS, STARTED};
-use crate::host::entropy;
+use crate::host::os::entropy;
 use crate::model::peer::{AskedExec, EXEC_BYTES_MAX, Window};
 
 /// Timeout for `runc exec`.

@@ -16,7 +16,7 @@ use super::{ExitRecord, Found, FoundState, Places, Runtime, RuntimeConfig, has_s
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Exit, Phase, Reply, Request};
 use crate::base::time::Wall;
-use crate::host::tree::remove_tree;
+use crate::host::os::tree::remove_tree;
 
 /// The exit code of a container whose shim was lost.
 const CODE_LOST: i32 = 255;

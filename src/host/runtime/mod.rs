@@ -259,7 +259,7 @@ impl Runtime {
             capabilities: caps::parse_status(&status),
             masked: prepare::masked_by_processor(),
             can_rro: mounts::can_rro(),
-            files_hard: crate::host::process::files_hard(),
+            files_hard: crate::host::os::process::files_hard(),
             watcher,
             lease,
             starting: Semaphore::new(probe::STARTS_MAX),

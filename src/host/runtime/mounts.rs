@@ -16,7 +16,7 @@ use super::inputs::ContainerInputs;
 use super::rootdir::RootDir;
 use super::volume::Volumes;
 use crate::base::id::TaskId;
-use crate::host::mount_table;
+use crate::host::os::mount_table;
 use crate::model::service::{Labels, Mount, MountKind, Propagation};
 
 /// Mount point of the init process for `--init`.

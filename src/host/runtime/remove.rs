@@ -16,7 +16,7 @@ use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::disk::{Disk as _, HostDisk, is_full};
 use crate::host::failpoint::{Point, hit};
-use crate::host::tree::remove_tree;
+use crate::host::os::tree::remove_tree;
 
 impl Runtime {
     /// Kills the container and removes its processes, cgroup and mounts. Leaves the log, the exit

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::error::RuntimeError;
 use super::prepare::PATH;
-use crate::host::child::{self, ChildError};
+use crate::host::os::child::{self, ChildError};
 
 /// Timeout for runc commands issued by the daemon.
 const LIMIT: Duration = Duration::from_secs(20);

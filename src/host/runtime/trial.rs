@@ -10,7 +10,7 @@ use nix::sched::{CloneFlags, unshare};
 use super::error::{Doing, RuntimeError};
 use super::overlay;
 use super::runc::{Runc, RuncVersion};
-use crate::host::tree;
+use crate::host::os::tree;
 
 /// The version of the program runc that a daemon would use.
 ///

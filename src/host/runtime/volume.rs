@@ -33,7 +33,7 @@ use crate::base::time::Wall;
 use crate::host::disk::ledger::{self, LedgerError};
 use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::failpoint::{Point, hit};
-use crate::host::tree;
+use crate::host::os::tree;
 use crate::model::service::Labels;
 use crate::model::volume::is_node_local;
 use crate::model::volume_options::MountOptions;

@@ -14,7 +14,7 @@ use nix::sys::socket::{MsgFlags, recv, send};
 use super::cache::Asked;
 use super::message::{self, Answer, Heard, Query};
 use super::{Asker, LENGTH_BYTES, network_of, room, whole_message};
-use crate::host::entropy;
+use crate::host::os::entropy;
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::{Key, Linked, Links};
 use crate::proxy::socket;

@@ -8,7 +8,7 @@ use rustls::{ClientConfig, ServerConfig};
 use super::tls::Tls;
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::host::clock;
+use crate::host::os::clock;
 use crate::host::peers::{Clocks, Endpoint};
 use crate::host::pki::{Credentials, NodeKey, PkiError, Root, Trust};
 use crate::model::control::Identity;

@@ -19,7 +19,7 @@ use super::tls::{RECORD_EXTRA, Tls};
 use super::{Peer, READS_MAX, SILENCE_US, WATCH_US};
 use crate::base::id::{ClusterId, NetworkId, NodeId, TaskId};
 use crate::base::time::Wall;
-use crate::host::clock;
+use crate::host::os::clock;
 use crate::host::pki::{Authority, NodeKey, Request};
 use crate::model::control::Identity;
 use crate::model::hop::{Signal, data_head};

@@ -21,8 +21,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use skep::base::rng::Rng;
-use skep::host::clock::Clock;
 use skep::host::gossip::{Config, Counter, Gossip, Key, Keys};
+use skep::host::os::clock::Clock;
 
 /// Timeout for each step of the benchmark.
 const LIMIT: Duration = Duration::from_secs(30);

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use skep::base::id::{ClusterId, NodeId, TaskId};
 use skep::base::time::Wall;
-use skep::host::clock;
 use skep::host::dataplane::{Dataplane, DataplaneConfig, SOCKET_NAME};
+use skep::host::os::clock;
+use skep::host::os::seqpacket::{Channel, Deadline};
 use skep::host::pki::{Authority, NodeKey, Request};
-use skep::host::seqpacket::{Channel, Deadline};
 use skep::model::control::{Identity, Message};
 use skep::model::hop;
 use skep::model::node::Role;

@@ -15,10 +15,10 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTime
 use skep::base::id::{ClusterId, NodeId, RequestId};
 use skep::base::rng::Rng;
 use skep::base::time::Span;
-use skep::host::clock::Clock;
 use skep::host::disk::wal::WalFigures;
 use skep::host::disk::{Wal, load_or_create_key};
-use skep::host::entropy;
+use skep::host::os::clock::Clock;
+use skep::host::os::entropy;
 use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Command, Config, Input, Output};
 use skep::logic::raft::codec;

@@ -4,9 +4,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use skep::base::rng::Rng;
-use skep::host::clock::Clock;
 use skep::host::gossip::link::Link;
 use skep::host::gossip::{Counter, Counters, Key, Keys, Nodes, Salt};
+use skep::host::os::clock::Clock;
 
 use super::{Bed, CLUSTER, address, keys, network, together};
 use crate::cluster::Cluster;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use nix::sys::signal::{Signal, kill};
 use skep::base::id::NetworkId;
 use skep::host::dataplane::DataplaneError;
-use skep::host::seqpacket::{Channel, ControlError, Deadline};
+use skep::host::os::seqpacket::{Channel, ControlError, Deadline};
 use skep::model::control::parts::changes;
 use skep::model::control::{Hello, Message, PortFault, Reason, Shutdown};
 use skep::model::route::OverlayRoute;

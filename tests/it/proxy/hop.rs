@@ -47,7 +47,7 @@ fn ip_of(node: usize) -> Ipv4Addr {
 fn identity(authority: &Authority, node: NodeId) -> Identity {
     let key = NodeKey::generate().unwrap();
     let request = Request::parse(&key.request().unwrap()).unwrap();
-    let validity = Validity::from_base(skep::host::clock::wall(), CERTIFICATE_LIFE);
+    let validity = Validity::from_base(skep::host::os::clock::wall(), CERTIFICATE_LIFE);
     Identity {
         certificate: authority.issue(&request, node, Role::Worker, validity).unwrap(),
         key: key.pkcs8().to_vec(),

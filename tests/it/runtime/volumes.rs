@@ -3,7 +3,7 @@
 use std::fs;
 
 use nix::mount::{MsFlags, mount, umount};
-use skep::host::mount_table;
+use skep::host::os::mount_table;
 use skep::host::runtime::ContainerInputs;
 use skep::model::service::{Labels, Mount, MountKind};
 

@@ -1,8 +1,8 @@
 //! Tests the supervisor's handling of stalls and of an unexpected chitchat exit.
 
 use super::*;
-use crate::host::clock::Clock;
 use crate::host::gossip::{Config, Key, Keys};
+use crate::host::os::clock::Clock;
 
 fn shared(folder: &std::path::Path) -> (Arc<Shared>, Receiver<()>) {
     let config = Config {

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::host::{child, process};
+use crate::host::os::child;
+use crate::host::os::process;
 
 /// Polling interval for the pid file, and for runc's exit on kernels without pidfd (before 5.3).
 const LOOK_EVERY: Duration = Duration::from_millis(10);

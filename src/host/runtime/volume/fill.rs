@@ -164,13 +164,13 @@ mod tests {
         assert_eq!(names(&data), Vec::<String>::new(), "half a copy is none");
         assert_eq!(names(&volumes.root), ["vol"], "and takes no room");
         fs::write(data.join("mine"), "written").unwrap();
-        crate::host::tree::remove_tree(&base.join("i/data/d")).unwrap();
+        crate::host::os::tree::remove_tree(&base.join("i/data/d")).unwrap();
         volumes.fill("vol", &image, "/data").unwrap();
         assert_eq!(
             names(&volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap()),
             ["mine"]
         );
-        crate::host::tree::remove_tree(&base).unwrap();
+        crate::host::os::tree::remove_tree(&base).unwrap();
     }
 
     #[test]
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(names(&data), ["file", "moved"]);
         assert_eq!(fs::read_to_string(data.join("moved")).unwrap(), "changed");
         assert_eq!(names(&folder), [DATA, "about"]);
-        crate::host::tree::remove_tree(&base).unwrap();
+        crate::host::os::tree::remove_tree(&base).unwrap();
     }
 
     #[test]
@@ -198,6 +198,6 @@ mod tests {
         volumes.fill("other", &image, "/data").unwrap();
         assert_eq!(names(&data), ["file"]);
         drop(filling);
-        crate::host::tree::remove_tree(&base).unwrap();
+        crate::host::os::tree::remove_tree(&base).unwrap();
     }
 }

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{driver, read_list};
-use crate::host::mount_table;
+use crate::host::os::mount_table;
 use crate::host::runtime::error::{Doing, RuntimeError, unless_absent};
 use crate::host::runtime::fs_timeout;
 use crate::host::runtime::mounts::require_mounted;

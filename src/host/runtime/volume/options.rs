@@ -56,8 +56,8 @@ pub(super) fn link(folder: &Path, point: &Path) -> Result<(), RuntimeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::install::stored_level;
     use crate::host::runtime::volume::Volumes;
-    use crate::host::stored_level;
     use crate::model::volume_options::from_text;
 
     #[test]

@@ -14,7 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-use super::process;
+use crate::host::os::process;
 
 /// Maximum output captured per stream; the rest is read and discarded.
 const OUTPUT_BYTES_MAX: usize = 4 << 20;
@@ -131,7 +131,7 @@ fn take<R: Read + Into<OwnedFd>>(pipe: &mut Option<R>, into: &mut Vec<u8>) -> io
 
 /// Kills a child and its process group. The child is not reaped yet, so its PID cannot have been
 /// reused.
-pub(super) fn end(child: &mut Child) {
+pub(in crate::host) fn end(child: &mut Child) {
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
     if let Err(err) = killpg(group, Signal::SIGKILL) {
         log::debug!("cannot kill process group {group}: {err}");
@@ -147,7 +147,7 @@ pub(super) fn end(child: &mut Child) {
 
 /// Creates a program that hangs regardless of its arguments.
 #[cfg(test)]
-pub(super) fn program_that_stands_still(name: &str) -> std::path::PathBuf {
+pub(in crate::host) fn program_that_stands_still(name: &str) -> std::path::PathBuf {
     let path = std::env::temp_dir().join(format!("skep-{name}-{}", std::process::id()));
     // Written by a separate process, so that no other thread can hold it open for writing
     // (ETXTBSY).

@@ -20,15 +20,16 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::SigSet;
 use nix::sys::stat::Mode;
 
-use super::net::{DATA_ROOT_DEFAULT, Names};
-use super::systemd::{self, SystemdError};
-use super::{entropy, notify};
+use crate::host::install::notify;
+use crate::host::install::systemd::{self, SystemdError};
+use crate::host::net::{DATA_ROOT_DEFAULT, Names};
+use crate::host::os::entropy;
 
 /// The daemon's own default.
 const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 
 /// A detached daemon's log, below the exec root.
-pub(super) const LOG: &str = "daemon.log";
+pub(in crate::host) const LOG: &str = "daemon.log";
 
 /// Startup timeout. Replaying the log from an SD card can be slow.
 const READY_WAIT: Duration = Duration::from_secs(120);
@@ -129,7 +130,11 @@ pub fn start_detached(options: &DaemonOptions) -> Result<(), StartError> {
 }
 
 /// Starts the program with these arguments in a session of its own and waits until it is ready.
-pub(super) fn detach(exe: &Path, words: &[String], exec_root: &Path) -> Result<(), StartError> {
+pub(in crate::host) fn detach(
+    exe: &Path,
+    words: &[String],
+    exec_root: &Path,
+) -> Result<(), StartError> {
     let failed = |doing, path: &Path| {
         let path = path.to_owned();
         move |source| StartError::File { doing, path, source }
@@ -275,7 +280,7 @@ fn command(options: &DaemonOptions) -> Vec<String> {
 }
 
 /// The unit name: `skep` for the default data root, otherwise `skep-TAG`.
-pub(super) fn unit_name(data_root: Option<&Path>) -> String {
+pub(in crate::host) fn unit_name(data_root: Option<&Path>) -> String {
     match data_root {
         Some(root) if root != Path::new(DATA_ROOT_DEFAULT) => {
             format!("skep-{}", Names::new(root).tag)

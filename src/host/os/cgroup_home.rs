@@ -18,7 +18,7 @@ use std::{fs, io, thread};
 
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
-use super::net::Names;
+use crate::host::net::Names;
 
 /// Where the kernel's cgroups are by convention.
 const ROOT: &str = "/sys/fs/cgroup";

@@ -6,8 +6,8 @@
 use std::fs;
 use std::path::Path;
 
-use super::disk::ledger::{self, LedgerError};
-use super::runtime::volume::has_options;
+use crate::host::disk::ledger::{self, LedgerError};
+use crate::host::runtime::volume::has_options;
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::{Frame, Kind};
 

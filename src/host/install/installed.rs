@@ -19,10 +19,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::disk::lock;
-use super::process;
-use super::start::{self, StartError};
-use super::systemd::{self, SystemdError};
+use crate::host::disk::lock;
+use crate::host::install::start::{self, StartError};
+use crate::host::install::systemd::{self, SystemdError};
+use crate::host::os::process;
 
 /// Grace period before SIGKILL, which the daemon is designed to tolerate. A normal shutdown takes
 /// under 5 s.

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 /// The daemon's unit, with the path of an installed binary in it.
-const UNIT: &str = include_str!("../../systemd/skep.service");
+const UNIT: &str = include_str!("../../../systemd/skep.service");
 
 /// The unit that owns the tasks' cgroup.
-const TASKS_UNIT: &str = include_str!("../../systemd/skep-tasks.service");
+const TASKS_UNIT: &str = include_str!("../../../systemd/skep-tasks.service");
 
 const TASKS_NAME: &str = "skep-tasks.service";
 

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
 
-use super::child::{self, ChildError};
-use super::installed::{InstalledError, Running};
-use super::systemd;
 use crate::base::chain;
+use crate::host::install::installed::{InstalledError, Running};
+use crate::host::install::systemd;
+use crate::host::os::child::{self, ChildError};
 use crate::model::schema::BASE_LEVEL;
 
 /// Tells the unit, which hardcodes this path, that an upgrade is in progress. Does not survive a
@@ -207,7 +207,7 @@ fn finish_whatever_comes() -> Result<(), UpgradeError> {
 }
 
 /// The files that an interrupted upgrade may leave next to a binary.
-pub(super) fn leftovers(program: &Path) -> [PathBuf; 2] {
+pub(in crate::host) fn leftovers(program: &Path) -> [PathBuf; 2] {
     [NEW, OLD].map(|ending| beside(program, ending))
 }
 

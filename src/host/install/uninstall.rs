@@ -9,14 +9,17 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
 
-use super::disk::lock;
-use super::installed::{self, InstalledError, Running};
-use super::net::{Net, NetConfig};
-use super::systemd::SystemdError;
-use super::tree::remove_tree;
-use super::upgrade::leftovers;
-use super::{cgroup_home, mount_table, start, systemd};
 use crate::base::chain;
+use crate::host::disk::lock;
+use crate::host::install::installed::{self, InstalledError, Running};
+use crate::host::install::start;
+use crate::host::install::systemd;
+use crate::host::install::systemd::SystemdError;
+use crate::host::install::upgrade::leftovers;
+use crate::host::net::{Net, NetConfig};
+use crate::host::os::cgroup_home;
+use crate::host::os::mount_table;
+use crate::host::os::tree::remove_tree;
 
 /// Marks a directory as a data root. Removed last, so that a failed uninstall can be retried.
 const LOCK: &str = "lock";

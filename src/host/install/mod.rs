@@ -1,0 +1,9 @@
+//! The daemon as an installed program: starting it, its systemd units, upgrades and removal.
+
+pub mod installed;
+pub mod notify;
+pub mod start;
+pub mod stored_level;
+pub mod systemd;
+pub mod uninstall;
+pub mod upgrade;

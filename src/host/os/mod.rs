@@ -1,0 +1,13 @@
+//! Thin wrappers around kernel facilities: clocks, processes, sockets, mounts and cgroups.
+
+pub mod alarm;
+pub mod cgroup_home;
+pub mod child;
+pub mod clock;
+pub mod device_events;
+pub mod entropy;
+pub mod heap;
+pub mod mount_table;
+pub mod process;
+pub mod seqpacket;
+pub mod tree;
