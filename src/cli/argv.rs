@@ -25,9 +25,9 @@ pub struct Invocation {
 #[derive(Debug)]
 pub enum Stop {
     /// `--help` was requested.
-    Help(Box<Place>),
+    Help(Box<CommandContext>),
     /// A command group without a subcommand. Its help goes to stderr; exit code 0.
-    Group(Box<Place>),
+    Group(Box<CommandContext>),
     /// `help TOPIC`; exit code 0.
     Topic(&'static manual::Page),
     /// `help` with a word that is neither command nor topic, and the nearest one; exit code 1.
@@ -35,20 +35,20 @@ pub enum Stop {
     /// `--version`.
     Version,
     /// An invalid flag; exit code 125.
-    Flag(Box<Place>, String, Option<String>),
+    Flag(Box<CommandContext>, String, Option<String>),
     /// Conflicting flags or an empty name; exit code 1.
     Rule(String),
     /// Too few or too many arguments; exit code 1.
-    Count(Box<Place>, String),
+    Count(Box<CommandContext>, String),
     /// A Docker command that skep lacks; exit code 1.
     Absent(String),
     /// No such command.
-    Unknown(Box<Place>, String, Option<String>),
+    Unknown(Box<CommandContext>, String, Option<String>),
 }
 
 /// The position in the command tree at which parsing stopped.
 #[derive(Debug)]
-pub struct Place {
+pub struct CommandContext {
     /// `service create`; empty at the top.
     pub path: String,
     pub info: CommandInfoWithArgs,
@@ -83,7 +83,7 @@ pub const ALIASES: [(&str, &str, &[&str]); 23] = [
 
 /// Rewrites `args`, which exclude the program name.
 pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocation, Stop> {
-    let mut place = Place { path: String::new(), info: tree };
+    let mut place = CommandContext { path: String::new(), info: tree };
     let mut path = Vec::new();
     let mut out = Vec::new();
     let mut rest = args;
@@ -127,7 +127,7 @@ pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocatio
 }
 
 /// `help service create`, or `help TOPIC` at the top level.
-fn help_of(place: Place, words: &[String]) -> Stop {
+fn help_of(place: CommandContext, words: &[String]) -> Stop {
     let word = words.first().filter(|_| place.path.is_empty());
     let page = word.and_then(|word| manual::PAGES.iter().find(|page| page.topic == word));
     match (words.iter().try_fold(place, |place, name| descend(place, name)), page) {
@@ -147,13 +147,13 @@ fn help_of(place: Place, words: &[String]) -> Stop {
     }
 }
 
-fn descend(place: Place, name: &str) -> Result<Place, Stop> {
+fn descend(place: CommandContext, name: &str) -> Result<CommandContext, Stop> {
     match place.info.commands.iter().position(|sub| sub.name == name) {
         Some(at) => {
             let mut info = place.info;
             let info = info.commands.swap_remove(at).command;
             let path = format!("{} {}", place.path, info.name).trim_start().to_owned();
-            Ok(Place { path, info })
+            Ok(CommandContext { path, info })
         }
         None if absent::is_absent(&place.path, name) => {
             Err(Stop::Absent(format!("{} {name}", super::help::command(&place))))
@@ -179,7 +179,7 @@ pub fn synopsis(info: &CommandInfoWithArgs) -> &'static str {
 }
 
 /// Checks the argument count against the synopsis, with Docker's error messages.
-fn check_count(place: &Place, synopsis: &str, count: usize) -> Result<(), String> {
+fn check_count(place: &CommandContext, synopsis: &str, count: usize) -> Result<(), String> {
     let needed = synopsis.split(' ').filter(|w| !w.is_empty() && !w.starts_with('[')).count();
     let optional = synopsis.split(' ').filter(|w| w.starts_with('[')).count();
     let many = synopsis.contains("...");
@@ -223,7 +223,7 @@ fn check_names(synopsis: &str, words: &[String]) -> Result<(), Stop> {
 }
 
 /// Rejects other flags with `--rollback`, which restores a whole spec and would discard them.
-fn check_rollback(place: &Place, flags: &Flags) -> Result<(), Stop> {
+fn check_rollback(place: &CommandContext, flags: &Flags) -> Result<(), Stop> {
     let rollback = flags.given.get("--rollback").and_then(|(_, values)| values.last());
     let rollback = rollback.is_some_and(|value| parse::value::boolean(value) == Ok(true));
     let alone =
@@ -245,7 +245,7 @@ impl Flags {
     /// found and the unparsed rest.
     fn read<'a>(
         &mut self,
-        place: &Place,
+        place: &CommandContext,
         args: &'a [String],
         stops: bool,
     ) -> Result<(Vec<String>, &'a [String]), Stop> {
@@ -272,7 +272,7 @@ impl Flags {
 
     fn long<'a>(
         &mut self,
-        place: &Place,
+        place: &CommandContext,
         text: &str,
         rest: &'a [String],
     ) -> Result<&'a [String], Stop> {
@@ -313,7 +313,7 @@ impl Flags {
 
     fn shorts<'a>(
         &mut self,
-        place: &Place,
+        place: &CommandContext,
         cluster: &str,
         rest: &'a [String],
     ) -> Result<&'a [String], Stop> {
@@ -351,7 +351,12 @@ impl Flags {
         Ok(rest)
     }
 
-    fn set(&mut self, place: &Place, flag: &FlagInfo<'static>, value: &str) -> Result<(), Stop> {
+    fn set(
+        &mut self,
+        place: &CommandContext,
+        flag: &FlagInfo<'static>,
+        value: &str,
+    ) -> Result<(), Stop> {
         if let Err(error) = parse::check(flag, value) {
             let why = format!("invalid argument {value:?} for \"{}\" flag: {error}", shown(flag));
             return Err(Stop::Flag(clone(place), why, None));
@@ -400,6 +405,6 @@ fn shown(flag: &FlagInfo<'static>) -> String {
     flag.short.map_or_else(|| format!("--{long}"), |short| format!("-{short}, --{long}"))
 }
 
-fn clone(place: &Place) -> Box<Place> {
-    Box::new(Place { path: place.path.clone(), info: place.info.clone() })
+fn clone(place: &CommandContext) -> Box<CommandContext> {
+    Box::new(CommandContext { path: place.path.clone(), info: place.info.clone() })
 }

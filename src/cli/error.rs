@@ -72,7 +72,7 @@ pub enum CliError {
     Status(u8),
     /// The error was already printed.
     #[error("")]
-    Told,
+    Reported,
 }
 
 impl CliError {

@@ -29,7 +29,7 @@ const UNKNOWN: u8 = 255;
 
 /// Runs the process; its exit status is the command's.
 pub fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
-    let Some((target, cmd)) = args.words.split_first() else { return Err(CliError::Told) };
+    let Some((target, cmd)) = args.words.split_first() else { return Err(CliError::Reported) };
     let attached = !args.detach;
     if args.tty && args.interactive && attached && !io::stdin().is_terminal() {
         return Err(plain("the input device is not a TTY"));

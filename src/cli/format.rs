@@ -8,7 +8,7 @@ use super::context::{Context, Rendered};
 use super::error::plain;
 use super::table;
 use super::template::Template;
-use super::template_types::{HEADING, LINE};
+use super::template::types::{HEADING, LINE};
 use crate::base::escape;
 use crate::model::engine::Labels;
 
@@ -197,7 +197,7 @@ pub fn inspect_all(
 /// Prints the errors after the output, and fails if there are any.
 pub fn told(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
     errors.iter().try_for_each(|error| ctx.error(error))?;
-    if errors.is_empty() { Ok(()) } else { Err(CliError::Told) }
+    if errors.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 
 /// Pretty-prints JSON with four-space indentation, preserving field order.

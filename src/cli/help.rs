@@ -4,12 +4,12 @@ use std::fmt::Write;
 
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
-use super::argv::{self, Place};
+use super::argv::{self, CommandContext};
 use super::manual::PAGES;
 use super::query::title;
 
 /// The help of one command, wrapped for a terminal of `columns`.
-pub fn text(place: &Place, columns: usize) -> String {
+pub fn text(place: &CommandContext, columns: usize) -> String {
     let info = &place.info;
     let mut out = format!("{}\n\n{}\n", usage(place), info.description);
     let aliases = aliases(place);
@@ -57,12 +57,12 @@ fn push(out: &mut String, text: std::fmt::Arguments<'_>) {
 }
 
 /// `skep service create`.
-pub fn command(place: &Place) -> String {
+pub fn command(place: &CommandContext) -> String {
     format!("skep {}", place.path).trim_end().to_owned()
 }
 
 /// `Usage:  skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]`.
-pub fn usage(place: &Place) -> String {
+pub fn usage(place: &CommandContext) -> String {
     let mut line = format!("Usage:  {}", command(place));
     if argv::flags(&place.info).next().is_some() {
         line.push_str(" [OPTIONS]");
@@ -79,7 +79,7 @@ pub fn usage(place: &Place) -> String {
 }
 
 /// Every spelling of a command that has more than one.
-fn aliases(place: &Place) -> String {
+fn aliases(place: &CommandContext) -> String {
     let mut names = vec![command(place)];
     for (at, alias, target) in argv::ALIASES {
         let full = format!("{at} {}", target.join(" "));

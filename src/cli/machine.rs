@@ -23,7 +23,11 @@ pub fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliEr
     let found = (hooks.look_at_machine)(&root, with_ports);
     let found = found.map_err(plain)?;
     ctx.print(&table(found.iter()))?;
-    if found.iter().any(|it| it.verdict == Needed::MISSING) { Err(CliError::Told) } else { Ok(()) }
+    if found.iter().any(|it| it.verdict == Needed::MISSING) {
+        Err(CliError::Reported)
+    } else {
+        Ok(())
+    }
 }
 
 /// Reports unmet requirements before a daemon is started.

@@ -40,9 +40,6 @@ pub mod system;
 pub mod table;
 pub mod tasks;
 pub mod template;
-pub mod template_functions;
-mod template_run;
-mod template_types;
 mod text_input;
 pub mod unlock;
 pub mod volume;
@@ -307,7 +304,7 @@ fn fail(error: &CliError) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let told = match error {
-        CliError::Told => Ok(()),
+        CliError::Reported => Ok(()),
         error => error_line(&error.to_string()),
     };
     match told {

@@ -2,14 +2,18 @@
 //!
 //! Supports fields (`{{.Spec.Name}}`), pipelines, the functions in `FUNCTIONS`, `if`, `else`,
 //! `range`, `with`, variables and comments. Anything else, such as `define`, is rejected by name.
-//! Evaluation is in `template_run`, field types are in `template_types`.
+//! Evaluation is in `run`, field types are in `types`.
+
+mod functions;
+mod run;
+pub(super) mod types;
 
 use std::io::{self, IsTerminal};
 
 use serde_json::Value;
 
-use super::template_run::Scope;
-use super::template_types::{HEADING, LINE, Typed};
+use self::run::Scope;
+use self::types::{HEADING, LINE, Typed};
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
@@ -77,7 +81,7 @@ impl Template {
         }
     }
 
-    /// Evaluates the template. `kind` names the value's type in `template_types`. For an unknown
+    /// Evaluates the template. `kind` names the value's type in `types`. For an unknown
     /// type, a missing field prints Go's `<no value>`.
     pub fn fill(&self, value: Value, kind: &'static str) -> Result<String, TemplateError> {
         self.fill_for(io::stdout().is_terminal(), value, kind)

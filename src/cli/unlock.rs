@@ -3,7 +3,7 @@
 use argh::ArgsInfo;
 
 use super::args::swarm::{UnlockKey as UnlockKeyArgs, Update};
-use super::argv::Place;
+use super::argv::CommandContext;
 use super::context::{Context, columns};
 use super::error::{CliError, plain};
 use super::{help, prompt};
@@ -68,7 +68,7 @@ pub fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let numbers = [cert_expiry, dispatcher_heartbeat, task_history_limit];
     let switches = [autolock, rebalance];
     if numbers.iter().all(|it| it.is_none()) && switches.iter().all(|it| it.is_none()) {
-        let place = Place { path: "update".to_owned(), info: Update::get_args_info() };
+        let place = CommandContext { path: "update".to_owned(), info: Update::get_args_info() };
         return ctx.print(&help::text(&place, columns()));
     }
     let mut swarm: Swarm = ctx.client.get("/swarm")?;

@@ -22,7 +22,7 @@ use crate::daemon::executor::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLog
 use crate::daemon::executor::stale_images::StaleImages;
 use crate::daemon::executor::steps::Work;
 pub use crate::daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
-use crate::daemon::rpc::{Heard, VolumeQuery};
+use crate::daemon::rpc::{RpcEvent, VolumeQuery};
 use crate::daemon::storage::records;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneStats};
 use crate::host::disk::layout::DataRoot;
@@ -158,7 +158,7 @@ pub(super) enum Event {
     /// The proxy applied a routing table.
     RoutesApplied { generation: u64, refused: Vec<RefusedPort> },
     /// An event from a connection to another node.
-    Link(Heard),
+    Link(RpcEvent),
     /// The gossip state changed.
     Gossip,
     /// Stop the daemon.

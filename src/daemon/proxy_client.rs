@@ -34,7 +34,7 @@ const SOUND_AFTER: Duration = Duration::from_secs(10);
 
 /// A message to the thread.
 #[derive(Debug)]
-enum Told {
+enum ProxyRequest {
     Table {
         generation: u64,
         table: Arc<RouteTable>,
@@ -48,7 +48,7 @@ enum Told {
 /// The event loop's handle to the proxy thread.
 #[derive(Debug)]
 pub(super) struct PlaneThread {
-    told: Sender<Told>,
+    told: Sender<ProxyRequest>,
     thread: JoinHandle<()>,
 }
 
@@ -82,21 +82,21 @@ impl PlaneThread {
         if let Some(err) = left_out {
             log::error!("the proxy cannot carry all that is published: {err}");
         }
-        if self.told.send(Told::Table { generation, table }).is_err() {
+        if self.told.send(ProxyRequest::Table { generation, table }).is_err() {
             log::error!("the proxy's thread is gone");
         }
     }
 
     /// Sets the credentials that the proxy uses with other nodes' proxies.
     pub(super) fn identify(&self, identity: Identity) {
-        if self.told.send(Told::Identity(identity)).is_err() {
+        if self.told.send(ProxyRequest::Identity(identity)).is_err() {
             log::error!("the proxy's thread is gone");
         }
     }
 
     /// Stops the thread. The proxy keeps running with its last table.
     pub(super) fn finish(self) {
-        if self.told.send(Told::Finish).is_err() || self.thread.join().is_err() {
+        if self.told.send(ProxyRequest::Finish).is_err() || self.thread.join().is_err() {
             log::error!("the proxy's thread ended badly");
         }
     }
@@ -105,7 +105,7 @@ impl PlaneThread {
 struct Plane {
     config: DataplaneConfig,
     events: Events,
-    told: Sender<Told>,
+    told: Sender<ProxyRequest>,
     dataplane: Option<Dataplane>,
     /// Process id of the proxy being watched for exit.
     watched: Option<u32>,
@@ -124,7 +124,7 @@ struct Plane {
 }
 
 impl Plane {
-    fn run(mut self, queue: &Receiver<Told>) {
+    fn run(mut self, queue: &Receiver<ProxyRequest>) {
         loop {
             let due = self.retry.map(|at| at.saturating_duration_since(Instant::now()));
             let first = match due.map(|wait| queue.recv_timeout(wait)) {
@@ -140,8 +140,8 @@ impl Plane {
             let (mut next, mut changed) = (first, late);
             while let Some(told) = next {
                 match told {
-                    Told::Finish => return,
-                    Told::Ended(pid) if self.watched == Some(pid) => {
+                    ProxyRequest::Finish => return,
+                    ProxyRequest::Ended(pid) if self.watched == Some(pid) => {
                         log::warn!("the proxy (process {pid}) has ended; starting another one");
                         (self.watched, self.dataplane) = (None, None);
                         if self.started.elapsed() < SOUND_AFTER {
@@ -150,14 +150,14 @@ impl Plane {
                             (self.wait, changed) = (RETRY_MIN, true);
                         }
                     }
-                    Told::Ended(_) => {}
-                    Told::Identity(identity) => {
+                    ProxyRequest::Ended(_) => {}
+                    ProxyRequest::Identity(identity) => {
                         if self.identity.as_ref() != Some(&identity) {
                             self.identity = Some(identity);
                             changed |= self.dataplane.is_some();
                         }
                     }
-                    Told::Table { generation, table } => {
+                    ProxyRequest::Table { generation, table } => {
                         (self.generation, self.table) = (generation, table);
                         changed = true;
                     }
@@ -235,7 +235,7 @@ impl Plane {
             Builder::new().name("plane-watch".to_owned()).stack_size(64 << 10).spawn(move || {
                 let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
                 while let Err(nix::errno::Errno::EINTR) = poll(&mut fds, PollTimeout::NONE) {}
-                if told.send(Told::Ended(pid)).is_err() {
+                if told.send(ProxyRequest::Ended(pid)).is_err() {
                     log::debug!("the proxy ended after the daemon's thread for it");
                 }
             })

@@ -1,7 +1,7 @@
 //! Cluster-level request and response types exchanged between the API and the daemon.
 
 use crate::base::time::Span;
-use crate::model::cluster::Founding;
+use crate::model::cluster::BootstrapOptions;
 use crate::model::node::{Availability, Role};
 
 /// Parameters of `swarm init`.
@@ -12,7 +12,7 @@ pub struct InitRequest {
     /// Address to listen at; empty is `0.0.0.0:2377`.
     pub listen: String,
     /// Initial settings of the new cluster.
-    pub founding: Founding,
+    pub founding: BootstrapOptions,
     /// Node certificate lifetime; defaults to 90 days.
     pub certificate_life: Option<Span>,
     /// Managers need a key after a restart.

@@ -10,7 +10,7 @@ use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::model::dispatcher::HEARTBEAT_MIN;
 use crate::model::node::NodeState;
-use crate::model::peer::Parting;
+use crate::model::peer::CloseReason;
 
 /// Interval between session pings.
 pub const PING: Span = HEARTBEAT_MIN;
@@ -49,7 +49,7 @@ pub struct Evidence {
     /// Time of the last gossip heartbeat, direct or relayed.
     pub gossip_heard: Time,
     /// The shutdown reason that the daemon announced.
-    pub parting: Parting,
+    pub parting: CloseReason,
 }
 
 impl Evidence {
@@ -58,13 +58,13 @@ impl Evidence {
     #[must_use]
     pub fn new(now: Time, gossip: Time) -> Self {
         let oldest = Time(now.0.saturating_sub(SILENCE.0 - GRACE.0));
-        let parting = Parting::Silent;
+        let parting = CloseReason::Silent;
         Self { heard: now, host_heard: gossip.max(oldest), gossip_heard: gossip, parting }
     }
 
     /// Records a session message.
     pub const fn hear(&mut self, now: Time) {
-        (self.heard, self.host_heard, self.parting) = (now, now, Parting::Silent);
+        (self.heard, self.host_heard, self.parting) = (now, now, CloseReason::Silent);
     }
 
     /// Time of the last sign of life from any source.
@@ -99,16 +99,16 @@ impl Evidence {
     /// How long the daemon may be unresponsive while its host responds.
     const fn patience(&self) -> Option<Span> {
         match self.parting {
-            Parting::Silent => Some(UNKNOWN),
-            Parting::Restarts => Some(ANNOUNCED),
-            Parting::GoesDown => None,
+            CloseReason::Silent => Some(UNKNOWN),
+            CloseReason::Restarts => Some(ANNOUNCED),
+            CloseReason::GoesDown => None,
         }
     }
 
     /// When the state may next change without further input.
     #[must_use]
     pub fn due(&self, now: Time, session: bool) -> Option<Time> {
-        if !session && self.parting == Parting::GoesDown {
+        if !session && self.parting == CloseReason::GoesDown {
             return None;
         }
         let ends = [
@@ -167,7 +167,7 @@ impl Membership {
     }
 
     /// Records the end of a session.
-    pub fn end(&mut self, node: NodeId, parting: Parting) {
+    pub fn end(&mut self, node: NodeId, parting: CloseReason) {
         if let Some(watch) = self.nodes.get_mut(&node) {
             (watch.session, watch.evidence.parting) = (false, parting);
         }
@@ -237,8 +237,8 @@ impl Membership {
 
     /// What a node announced when its session ended.
     #[must_use]
-    pub fn parting(&self, node: NodeId) -> Parting {
-        self.nodes.get(&node).map_or(Parting::Silent, |watch| watch.evidence.parting)
+    pub fn parting(&self, node: NodeId) -> CloseReason {
+        self.nodes.get(&node).map_or(CloseReason::Silent, |watch| watch.evidence.parting)
     }
 
     /// When to call `judge` next, absent other input.
@@ -279,7 +279,7 @@ mod tests {
         let alive = |ms| Evidence { host_heard: at(ms), ..evidence };
         let gossip = |ms| Evidence { gossip_heard: at(ms), ..evidence };
         let ended = |parting| Evidence { parting, host_heard: at(59_900), ..evidence };
-        let announced = ended(Parting::Restarts);
+        let announced = ended(CloseReason::Restarts);
         for (evidence, now, session, state) in [
             (evidence, 1_000, true, NodeState::Ready),
             (evidence, 1_200, true, NodeState::Ready),
@@ -297,7 +297,7 @@ mod tests {
             (gossip(600), 1_700, false, NodeState::Unknown),
             (gossip(600), 1_701, false, NodeState::Down),
             (gossip(9_900), 10_100, false, NodeState::Down),
-            (ended(Parting::GoesDown), 1, false, NodeState::Down),
+            (ended(CloseReason::GoesDown), 1, false, NodeState::Down),
             // A new leader without gossip from the node probes its kernel before deciding.
             (Evidence::new(at(9_000), at(0)), 9_499, false, NodeState::Unknown),
             (Evidence::new(at(9_000), at(0)), 9_501, false, NodeState::Down),
@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(all.judge(at(1_800)), [(a, NodeState::Unknown)]);
         assert_eq!(all.judge(at(2_101)), [(a, NodeState::Down)]);
         all.begin(at(2_200), a);
-        all.end(a, Parting::Restarts);
+        all.end(a, CloseReason::Restarts);
         all.host_heard(at(3_000), a);
         assert_eq!(all.judge(at(4_000)), [(a, NodeState::Unknown)]);
         all.forget(a);
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(all.deadline(at(0)), Some(at(600) + Span(1)), "its kernel is asked in time");
         assert_eq!(all.judge(at(0)), []);
         // This daemon stalled for 5 s, and a has closed the session.
-        all.end(a, Parting::Silent);
+        all.end(a, CloseReason::Silent);
         assert_eq!(all.judge(at(5_000)), [(a, NodeState::Unknown)]);
         all.begin(at(5_100), a);
         // b was unplugged meanwhile, which is detected after the usual timeout.
@@ -406,7 +406,7 @@ mod tests {
         let mut all = Membership::default();
         nodes.iter().for_each(|node| all.begin(at(0), *node));
         assert_eq!(pass(&mut all, 0, 1_500), told(NodeState::Unknown));
-        nodes.iter().for_each(|node| all.end(*node, Parting::Silent));
+        nodes.iter().for_each(|node| all.end(*node, CloseReason::Silent));
         assert_eq!(pass(&mut all, 1_500, 8_000), []);
         // The switch is back: one node reconnects first, and the others get a grace period.
         all.begin(at(8_000), nodes[0]);
@@ -429,20 +429,20 @@ mod tests {
         let a = NodeId::new(1);
         let mut all = Membership::default();
         all.begin(at(0), a);
-        all.end(a, Parting::GoesDown);
+        all.end(a, CloseReason::GoesDown);
         assert_eq!(all.deadline(at(10)), Some(at(10)), "at once");
         assert_eq!(all.judge(at(10)), [(a, NodeState::Down)]);
         // Its kernel still responds while it stops its containers.
         all.host_heard(at(300), a);
         assert_eq!((all.judge(at(300)), all.deadline(at(300))), (vec![], None));
         all.begin(at(20_000), a);
-        all.end(a, Parting::Silent);
+        all.end(a, CloseReason::Silent);
         assert_eq!(all.judge(at(20_001)), [(a, NodeState::Unknown)], "that was another time");
     }
 
     #[test]
     fn session_message_clears_announced_shutdown() {
-        for parting in [Parting::Restarts, Parting::GoesDown] {
+        for parting in [CloseReason::Restarts, CloseReason::GoesDown] {
             let mut evidence = Evidence { parting, ..Evidence::new(at(0), at(0)) };
             evidence.hear(at(100));
             assert_eq!(

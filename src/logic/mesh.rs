@@ -1,4 +1,4 @@
-//! Service discovery and routing mesh state: the records ([`Fact`]) that the leader sends to each
+//! Service discovery and routing mesh state: the records ([`MeshRecord`]) that the leader sends to each
 //! node, from which [`table()`] builds the proxy's routes.
 //!
 //! A record belongs to a network, or holds a node's address. As in Swarm, a node receives the
@@ -42,7 +42,7 @@ pub enum Key {
 
 /// A mesh record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fact {
+pub enum MeshRecord {
     /// A node's address.
     Node { node: NodeId, address: IpAddr },
     /// A service on a network.
@@ -102,12 +102,12 @@ pub struct Update {
     /// Removed records.
     pub gone: Vec<Key>,
     /// New or changed records.
-    pub put: Vec<Fact>,
+    pub put: Vec<MeshRecord>,
 }
 
 /// A set of mesh records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts(BTreeMap<Key, Fact>);
+pub struct Facts(BTreeMap<Key, MeshRecord>);
 
 impl Key {
     /// The network that the record belongs to.
@@ -120,7 +120,7 @@ impl Key {
     }
 }
 
-impl Fact {
+impl MeshRecord {
     #[must_use]
     pub const fn key(&self) -> Key {
         match self {
@@ -169,23 +169,23 @@ impl Update {
 
 impl Facts {
     #[must_use]
-    pub fn get(&self, key: Key) -> Option<&Fact> {
+    pub fn get(&self, key: Key) -> Option<&MeshRecord> {
         self.0.get(&key)
     }
 
     /// All records in key order.
-    pub fn iter(&self) -> impl Iterator<Item = &Fact> {
+    pub fn iter(&self) -> impl Iterator<Item = &MeshRecord> {
         self.0.values()
     }
 
     /// The node address records.
-    pub fn nodes(&self) -> impl Iterator<Item = &Fact> {
+    pub fn nodes(&self) -> impl Iterator<Item = &MeshRecord> {
         let all = Key::Node(NodeId::new(0))..=Key::Node(NodeId::new(u128::MAX));
         self.0.range(all).map(|(_, fact)| fact)
     }
 
     /// The records of one network: services first, then tasks.
-    pub fn of(&self, network: NetworkId) -> impl Iterator<Item = &Fact> {
+    pub fn of(&self, network: NetworkId) -> impl Iterator<Item = &MeshRecord> {
         let services = [0, u128::MAX].map(|id| Key::Service(network, ServiceId::new(id)));
         let tasks = [0, u128::MAX].map(|id| Key::Task(network, TaskId::new(id)));
         let all = [services, tasks].into_iter();
@@ -193,7 +193,7 @@ impl Facts {
     }
 
     /// Inserts or removes a record. Returns whether anything changed.
-    pub fn set(&mut self, key: Key, fact: Option<Fact>) -> bool {
+    pub fn set(&mut self, key: Key, fact: Option<MeshRecord>) -> bool {
         let Some(fact) = fact else { return self.0.remove(&key).is_some() };
         if self.0.get(&key) == Some(&fact)
             || (self.0.len() >= FACTS_MAX && !self.0.contains_key(&key))

@@ -63,7 +63,7 @@ impl Cluster {
 /// Bootstrap options for a new cluster and its first node. Not stored separately: they are copied
 /// into those two objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Founding {
+pub struct BootstrapOptions {
     /// Whether tasks may run on the first node.
     pub availability: Availability,
     /// Finished tasks kept for each slot, negative keeps all; swarm's default when absent.

@@ -277,7 +277,7 @@ impl Welcome {
 
 /// What a node tells the leader when it closes its session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Parting {
+pub enum CloseReason {
     /// No notification.
     #[default]
     Silent,
@@ -412,7 +412,7 @@ pub struct Present {
 
 /// A session update from the leader, other than assignments.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
+pub enum SessionUpdate {
     /// Manager addresses; at most [`MANAGERS_MAX`].
     Managers(Vec<ManagerAddress>),
     /// The trusted roots (DER), the issuing one first.
@@ -426,7 +426,7 @@ pub enum Told {
     States(Vec<(NodeId, NodeState)>),
 }
 
-impl std::fmt::Debug for Told {
+impl std::fmt::Debug for SessionUpdate {
     /// Omits keys and certificates.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {

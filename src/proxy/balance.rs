@@ -15,12 +15,12 @@ const REST_US_MAX: u64 = 4_000_000;
 
 /// A backend's id within one listener, valid until its last connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place(pub(super) u32);
+pub(super) struct BackendSlot(pub(super) u32);
 
 /// A task that was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Picked {
-    pub(super) place: Place,
+    pub(super) place: BackendSlot,
     pub(super) task: TaskId,
     pub(super) addr: SocketAddr,
     /// `None` means this node.
@@ -40,7 +40,7 @@ pub(super) struct Balance {
 
 #[derive(Debug)]
 struct Seat {
-    place: Place,
+    place: BackendSlot,
     backend: Backend,
     active: u32,
     /// Whether the backend is in the routing table.
@@ -58,7 +58,7 @@ impl Balance {
         }
         for backend in backends {
             if !self.seats.iter().any(|seat| seat.backend == *backend) {
-                let place = Place(self.next_place);
+                let place = BackendSlot(self.next_place);
                 self.next_place = self.next_place.wrapping_add(1);
                 self.seats.push(Seat {
                     place,
@@ -74,7 +74,7 @@ impl Balance {
     }
 
     /// Chooses a task that is not among `tried` and counts a connection to it.
-    pub(super) fn pick(&mut self, tried: &[Place], now: u64) -> Option<Picked> {
+    pub(super) fn pick(&mut self, tried: &[BackendSlot], now: u64) -> Option<Picked> {
         let count = self.seats.len();
         let mut open = 0;
         let mut best: Option<(usize, (bool, u32, bool))> = None;
@@ -116,21 +116,21 @@ impl Balance {
     }
 
     /// Counts an additional connection to a chosen backend.
-    pub(super) fn share(&mut self, place: Place) {
+    pub(super) fn share(&mut self, place: BackendSlot) {
         if let Some(seat) = self.seat(place) {
             seat.active += 1;
         }
     }
 
     /// Records a successful dial, which clears the backoff.
-    pub(super) fn answered(&mut self, place: Place) {
+    pub(super) fn answered(&mut self, place: BackendSlot) {
         if let Some(seat) = self.seat(place) {
             (seat.failures, seat.rests_until) = (0, 0);
         }
     }
 
     /// Records a failed dial: starts the backoff and releases the counted connection.
-    pub(super) fn failed(&mut self, place: Place, now: u64) {
+    pub(super) fn failed(&mut self, place: BackendSlot, now: u64) {
         if let Some(seat) = self.seat(place) {
             let rest = (REST_US_MIN << seat.failures.min(8)).min(REST_US_MAX);
             seat.failures = seat.failures.saturating_add(1);
@@ -140,7 +140,7 @@ impl Balance {
     }
 
     /// Releases a counted connection.
-    pub(super) fn ended(&mut self, place: Place) {
+    pub(super) fn ended(&mut self, place: BackendSlot) {
         let Some(at) = self.seats.iter().position(|seat| seat.place == place) else { return };
         let seat = &mut self.seats[at];
         seat.active = seat.active.saturating_sub(1);
@@ -150,7 +150,7 @@ impl Balance {
     }
 
     /// Whether the backend accepts new connections.
-    pub(super) fn is_listed(&self, place: Place) -> bool {
+    pub(super) fn is_listed(&self, place: BackendSlot) -> bool {
         self.seats.iter().any(|seat| seat.place == place && seat.listed)
     }
 
@@ -159,7 +159,7 @@ impl Balance {
         self.seats.iter().any(|seat| seat.backend.task == task && seat.listed)
     }
 
-    fn seat(&mut self, place: Place) -> Option<&mut Seat> {
+    fn seat(&mut self, place: BackendSlot) -> Option<&mut Seat> {
         self.seats.iter_mut().find(|seat| seat.place == place)
     }
 }

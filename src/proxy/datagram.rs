@@ -18,7 +18,7 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recv, recvmsg, send, sendmsg,
 };
 
-use crate::proxy::balance::{Picked, Place};
+use crate::proxy::balance::{BackendSlot, Picked};
 use crate::proxy::engine::Engine;
 use crate::proxy::hosts::Hosts;
 use crate::proxy::slab::{Key, Linked, Links, Queue, Slab};
@@ -42,7 +42,7 @@ const DATAGRAM_BYTES_MAX: usize = 65_536;
 #[derive(Debug)]
 pub(super) struct Session {
     target: Target,
-    place: Place,
+    place: BackendSlot,
     from: From,
     server: OwnedFd,
     /// The task is remote, and `server` is one end of a socket pair that feeds the tunnel.
@@ -251,7 +251,7 @@ impl Engine {
     fn begin_session(
         &mut self,
         target: Target,
-        place: Place,
+        place: BackendSlot,
         from: From,
         server: OwnedFd,
         far: bool,
@@ -329,7 +329,7 @@ impl Engine {
         }
     }
 
-    fn note_failure(&mut self, target: Target, place: Place) {
+    fn note_failure(&mut self, target: Target, place: BackendSlot) {
         let now = self.now;
         if let Some(port) = self.listener(target) {
             port.dial_failures += 1;
@@ -467,7 +467,7 @@ mod tests {
         let client = SocketAddr::from(([127, 0, 0, 1], 9));
         let from = From { client, local: client.ip(), interface: 0 };
         let target = Target::Listener(ports[0]);
-        let session = engine.begin_session(target, Place(0), from, server, false).unwrap();
+        let session = engine.begin_session(target, BackendSlot(0), from, server, false).unwrap();
         engine.drain();
         assert_eq!(ports.map(|port| engine.ports[port].socket.is_some()), [true, false]);
         engine.end_session(session);
@@ -483,7 +483,7 @@ mod tests {
             let (server, user) = socket::pair().unwrap();
             let client = SocketAddr::from(([127, 0, 0, 1], port));
             let from = From { client, local: client.ip(), interface: 0 };
-            let key = engine.begin_session(target, Place(0), from, server, far).unwrap();
+            let key = engine.begin_session(target, BackendSlot(0), from, server, far).unwrap();
             (0..answers).for_each(|_| engine.pass_to_client(key, b"answer"));
             users.push(user);
         }

@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::sys::epoll::{EpollEvent, EpollFlags};
 use nix::sys::socket::{Shutdown, shutdown};
 
-use crate::proxy::balance::Place;
+use crate::proxy::balance::BackendSlot;
 use crate::proxy::calls::Ends;
 use crate::proxy::engine::Engine;
 use crate::proxy::pump::{Half, Step};
@@ -32,7 +32,7 @@ const RESET_LOOKS_MAX: u8 = 50;
 pub(super) struct Flow {
     pub(super) target: Target,
     /// The backend for which this connection is counted.
-    pub(super) place: Option<Place>,
+    pub(super) place: Option<BackendSlot>,
     pub(super) phase: Phase,
     /// `None` if the client is a remote proxy on `link`. A placeholder while the client's SYN is
     /// held.
@@ -54,7 +54,7 @@ pub(super) struct Flow {
     /// Server to client.
     pub(super) down: Half,
     pub(super) links: Links,
-    pub(super) tried: Vec<Place>,
+    pub(super) tried: Vec<BackendSlot>,
     /// The flow is in the `patient` queue, with the last candidate's longer timeout.
     pub(super) patient: bool,
     /// The client socket is registered for `EPOLLOUT`. Most never fill up and do not need it.
@@ -69,7 +69,7 @@ pub(super) struct Flow {
 /// A dial in progress.
 #[derive(Debug)]
 pub(super) struct Dialled {
-    pub(super) place: Place,
+    pub(super) place: BackendSlot,
     pub(super) server: Option<OwnedFd>,
     pub(super) link: Option<Key>,
 }

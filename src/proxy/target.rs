@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::base::id::{NetworkId, TaskId};
 use crate::model::route::{OverlayKey, OverlayRoute, RouteTable};
-use crate::proxy::balance::{Balance, Picked, Place};
+use crate::proxy::balance::{BackendSlot, Balance, Picked};
 use crate::proxy::engine::{Engine, Port};
 use crate::proxy::slab::Key;
 
@@ -52,7 +52,7 @@ impl Services {
 
 impl Engine {
     /// Picks a task of `target` that is not in `tried`, and counts a connection to it.
-    pub(super) fn pick(&mut self, target: Target, tried: &[Place]) -> Option<Picked> {
+    pub(super) fn pick(&mut self, target: Target, tried: &[BackendSlot]) -> Option<Picked> {
         let now = self.now;
         let Target::Address { network, address, port } = target else {
             return self.balance(target)?.pick(tried, now);
@@ -72,14 +72,14 @@ impl Engine {
                 if *on == network && tried.is_empty() =>
             {
                 let addr = SocketAddr::from((address, port));
-                Some(Picked { place: Place(0), task: *task, addr, node: *node, last: true })
+                Some(Picked { place: BackendSlot(0), task: *task, addr, node: *node, last: true })
             }
             _ => None,
         }
     }
 
     /// Whether a client assigned to this task may keep using it.
-    pub(super) fn is_listed(&mut self, target: Target, place: Place) -> bool {
+    pub(super) fn is_listed(&mut self, target: Target, place: BackendSlot) -> bool {
         match target {
             Target::Address { address, .. } if !self.services.by_address.contains_key(&address) => {
                 let task = self.table.overlay(&OverlayKey::Task(address));

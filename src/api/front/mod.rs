@@ -126,9 +126,9 @@ struct Shared {
 }
 
 /// A permit for one long-running request, released on drop.
-struct Place<'a>(&'a Cell<usize>);
+struct Permit<'a>(&'a Cell<usize>);
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -136,12 +136,12 @@ impl Drop for Place<'_> {
 
 impl Shared {
     /// Acquires one of the [`Limits::streams`] permits; `None` if all are taken.
-    fn place(&self) -> Option<Place<'_>> {
+    fn place(&self) -> Option<Permit<'_>> {
         if self.streams.get() >= self.limits.streams {
             return None;
         }
         self.streams.set(self.streams.get() + 1);
-        Some(Place(&self.streams))
+        Some(Permit(&self.streams))
     }
 }
 

@@ -61,7 +61,7 @@ struct Options {
 
 /// The services or task to read logs from.
 #[derive(Clone, Debug)]
-enum Whose {
+enum LogTarget {
     Services(BTreeSet<ServiceId>),
     Task(TaskId),
 }
@@ -73,14 +73,14 @@ pub(super) fn of_service(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result
         None => match local::task_of_service(&api.engine.local_tasks()?, typed) {
             Some(task) => {
                 let options = options(&call.query, task.spec.container.tty)?;
-                return Ok(stream(api, call, Whose::Services([task.service].into()), options));
+                return Ok(stream(api, call, LogTarget::Services([task.service].into()), options));
             }
             None => api.engine.view()?,
         },
     };
     let service = service::lookup(&view, typed)?;
     let options = options(&call.query, service.spec.task.container.tty)?;
-    Ok(stream(api, call, Whose::Services([service.id].into()), options))
+    Ok(stream(api, call, LogTarget::Services([service.id].into()), options))
 }
 
 /// `GET /skep/logs?service=ID,ID`: the merged logs of several services, always in frames.
@@ -88,7 +88,7 @@ pub(super) fn of_services(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiE
     let view = api.engine.view()?;
     let names = call.query.text("service").split(',');
     let ids = names.map(|name| service::lookup(&view, name).map(|service| service.id));
-    let whose = Whose::Services(ids.collect::<Result<_, _>>()?);
+    let whose = LogTarget::Services(ids.collect::<Result<_, _>>()?);
     Ok(stream(api, call, whose, options(&call.query, false)?))
 }
 
@@ -103,7 +103,7 @@ pub(super) fn of_task(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result<Re
     };
     let task = task::among(&tasks, typed)?;
     let options = options(&call.query, task.spec.container.tty)?;
-    Ok(stream(api, call, Whose::Task(task.id), options))
+    Ok(stream(api, call, LogTarget::Task(task.id), options))
 }
 
 fn options(query: &Query, tty: bool) -> Result<Options, ApiError> {
@@ -151,7 +151,7 @@ fn time(query: &Query, name: &str) -> Result<Option<i128>, ApiError> {
     parsed.map(|nanos| Some(nanos).filter(|nanos| *nanos != 0)).ok_or_else(bad)
 }
 
-fn stream(api: &Arc<Api>, call: &Call<'_>, whose: Whose, options: Options) -> Reply {
+fn stream(api: &Arc<Api>, call: &Call<'_>, whose: LogTarget, options: Options) -> Reply {
     let content_type = if !options.tty && call.version.0 >= MULTIPLEXED_SINCE {
         MULTIPLEXED_STREAM
     } else {
@@ -214,7 +214,7 @@ struct Open {
 /// The state of one log stream.
 struct Logs<'a> {
     engine: &'a dyn Engine,
-    whose: Whose,
+    whose: LogTarget,
     options: Options,
     open: Vec<Open>,
     /// The `details` string of each task whose log was opened. A task is removed when its log must
@@ -289,8 +289,8 @@ impl Logs<'_> {
             .tasks
             .iter()
             .filter(|task| match &self.whose {
-                Whose::Services(ids) => ids.contains(&task.service),
-                Whose::Task(id) => task.id == *id,
+                LogTarget::Services(ids) => ids.contains(&task.service),
+                LogTarget::Task(id) => task.id == *id,
             })
             .filter(|task| !self.seen.contains_key(&task.id))
             // A task that has not started may have no log yet, which would read as EOF.
@@ -318,10 +318,12 @@ impl Logs<'_> {
             }
         }
         Ok(match &self.whose {
-            Whose::Services(_) if !quorum => true,
-            Whose::Task(_) if !quorum => !self.told.is_empty(),
-            Whose::Services(ids) => view.services.iter().any(|service| ids.contains(&service.id)),
-            Whose::Task(id) => {
+            LogTarget::Services(_) if !quorum => true,
+            LogTarget::Task(_) if !quorum => !self.told.is_empty(),
+            LogTarget::Services(ids) => {
+                view.services.iter().any(|service| ids.contains(&service.id))
+            }
+            LogTarget::Task(id) => {
                 self.told.iter().next().is_some() && view.tasks.iter().any(|task| task.id == *id)
             }
         })
@@ -330,7 +332,7 @@ impl Logs<'_> {
     /// Sends one warning per loss of quorum, as a line of one of the service's local tasks.
     fn warn_without_quorum(&mut self, view: &View, quorum: bool) {
         self.warned &= !quorum;
-        let Whose::Services(ids) = &self.whose else { return };
+        let LogTarget::Services(ids) = &self.whose else { return };
         if quorum || self.warned {
             return;
         }

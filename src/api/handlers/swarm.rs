@@ -10,7 +10,7 @@ use crate::daemon::handle::{
     Command, CommandError, Failure, InitRequest, JoinRequest, LockChange, SwarmState, Tokens,
     TrustChange,
 };
-use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL, Founding};
+use crate::model::cluster::{BootstrapOptions, ClusterSpec, FEATURE_LEVEL};
 use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::engine::swarm as json;
 use crate::model::network::{BadSubnet, Subnet};
@@ -208,7 +208,7 @@ pub(super) fn init(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
         autolock: asked.auto_lock_managers || asked.spec.encryption_config.auto_lock_managers,
         advertise: asked.advertise_addr,
         listen: asked.listen_addr,
-        founding: Founding {
+        founding: BootstrapOptions {
             availability: availability(&asked.availability)?,
             task_history_limit: asked.spec.orchestration.task_history_retention_limit,
             rebalance: asked.spec.orchestration.rebalance.unwrap_or_default(),

@@ -65,7 +65,7 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
             }
         }
     }
-    if failed { Err(CliError::Told) } else { Ok(()) }
+    if failed { Err(CliError::Reported) } else { Ok(()) }
 }
 
 fn rollback(args: &Rollback, ctx: &mut Context) -> Result<(), CliError> {

@@ -29,7 +29,7 @@ pub fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     for name in &missing {
         ctx.error(&format!("no such service: {name}"))?;
     }
-    if missing.is_empty() { Ok(()) } else { Err(CliError::Told) }
+    if missing.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 
 /// Returns the ids of the services that exist and the names of those that do not.

@@ -19,7 +19,7 @@ use crate::base::chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::discovery::hostnames::Names;
-use crate::daemon::discovery::memory::Told;
+use crate::daemon::discovery::memory::MemoryReport;
 use crate::daemon::event_loop::EventLoop;
 use crate::daemon::event_loop::proposals::Waiter;
 use crate::daemon::rpc::Hints;
@@ -75,7 +75,7 @@ pub(in crate::daemon) struct Gossiping {
     before: Option<([u8; 32], Time)>,
     retry_at: Option<Time>,
     pub(in crate::daemon) names: Names,
-    pub(in crate::daemon) memory: Told,
+    pub(in crate::daemon) memory: MemoryReport,
 }
 
 impl Gossiping {
@@ -206,7 +206,7 @@ impl EventLoop {
         }
         if let Some(gossip) = self.gossip.gossip.take() {
             gossip.stop();
-            self.gossip.memory = Told::default();
+            self.gossip.memory = MemoryReport::default();
         }
         self.gossip.told = at;
         let Some(at) = at else { return self.gossip.retry_at = None };
@@ -234,7 +234,7 @@ impl EventLoop {
                 log::debug!("gossip has started as {advertise}");
                 (self.gossip.gossip, self.gossip.retry_at) = (Some(gossip), None);
                 self.gossip.names.begin(now);
-                self.gossip.memory = Told::begin(now);
+                self.gossip.memory = MemoryReport::begin(now);
                 self.gossip.set(AT, self.gossip.address.map(|it| it.to_string()));
                 self.gossip.set(KEY, self.gossip.kept.keys.last().map(number));
                 self.tell_gossip_who_leads();

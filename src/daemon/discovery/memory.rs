@@ -15,13 +15,13 @@ const MEMORY: &str = "memory";
 
 /// The memory usage that this node last published.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Told {
+pub(in crate::daemon) struct MemoryReport {
     /// When to sample next. `None` until gossip has started.
     pub(in crate::daemon) at: Option<Time>,
     tenths: Option<u8>,
 }
 
-impl Told {
+impl MemoryReport {
     /// The state after gossip has started, with nothing published yet.
     pub(in crate::daemon) const fn begin(now: Time) -> Self {
         Self { at: Some(now), tenths: None }

@@ -6,7 +6,7 @@ use crate::base::chain;
 use crate::base::id::NodeId;
 use crate::daemon::event_loop::EventLoop;
 use crate::daemon::handle::{Failure, Tokens};
-use crate::daemon::rpc::Heard;
+use crate::daemon::rpc::RpcEvent;
 use crate::daemon::security::rotation::NOT_READY;
 use crate::host::address;
 use crate::host::pki::subject_and_key;
@@ -17,20 +17,20 @@ use crate::model::node::{NodeState, Role};
 
 impl EventLoop {
     /// Dispatches an event from another node.
-    pub(in crate::daemon) fn heard(&mut self, heard: Heard) {
+    pub(in crate::daemon) fn heard(&mut self, heard: RpcEvent) {
         let now = self.clock.now().mono;
         match heard {
-            Heard::Peer { from, bytes } => match codec::decode_message(&bytes) {
+            RpcEvent::Peer { from, bytes } => match codec::decode_message(&bytes) {
                 Ok(message) => {
                     self.to_manager.push_back(manager::io::Input::Peer { from, message });
                 }
                 Err(err) => log::warn!("the manager of node {from}: {}", chain::text(&err)),
             },
-            Heard::Reachable { peer } => {
+            RpcEvent::Reachable { peer } => {
                 self.to_manager.push_back(manager::io::Input::Reachable { peer });
             }
-            Heard::Began { .. } => self.began(now, heard),
-            Heard::Report { node, number, report } => {
+            RpcEvent::Began { .. } => self.began(now, heard),
+            RpcEvent::Report { node, number, report } => {
                 if self.session_heard(now, node, number) {
                     match manager::wire::decode_report(&report.bytes) {
                         Ok(report) => {
@@ -40,40 +40,40 @@ impl EventLoop {
                     }
                 }
             }
-            Heard::Described { node, number, description } => {
+            RpcEvent::Described { node, number, description } => {
                 self.update_description(now, node, number, &description);
             }
-            Heard::Alive { node, number, .. } => {
+            RpcEvent::Alive { node, number, .. } => {
                 if self.session_heard(now, node, number) {
                     self.to_manager.push_back(manager::io::Input::Heard { node });
                     self.look_at_role(now, node);
                 }
             }
-            Heard::Ended { node, number, parting } => {
+            RpcEvent::Ended { node, number, parting } => {
                 self.session_ended(node, number, parting);
             }
-            Heard::Withdrawn { node } => self.withdraw(node),
-            Heard::Opened { number, leader, outbox } => self.opened(number, leader, outbox),
-            Heard::Assigned { number, bytes } => self.assigned(number, &bytes),
-            Heard::Mesh { number, bytes } => self.mesh_told(number, bytes),
-            Heard::Leader { number, at } => self.leader_heard(number, at),
-            Heard::Told { number, told } => self.told(number, told),
-            Heard::Lost { number } => self.lost(number),
-            Heard::Refused { refusal } => self.refused_by_leader(&refusal),
-            Heard::ForwardAsked { from, bytes, answer } => {
+            RpcEvent::Withdrawn { node } => self.withdraw(node),
+            RpcEvent::Opened { number, leader, outbox } => self.opened(number, leader, outbox),
+            RpcEvent::Assigned { number, bytes } => self.assigned(number, &bytes),
+            RpcEvent::Mesh { number, bytes } => self.mesh_told(number, bytes),
+            RpcEvent::Leader { number, at } => self.leader_heard(number, at),
+            RpcEvent::SessionUpdate { number, told } => self.told(number, told),
+            RpcEvent::Lost { number } => self.lost(number),
+            RpcEvent::Refused { refusal } => self.refused_by_leader(&refusal),
+            RpcEvent::ForwardAsked { from, bytes, answer } => {
                 self.forward_asked(from, &bytes, answer);
             }
-            Heard::Forwarded { request, answer } => self.forwarded(request, answer.as_deref()),
-            Heard::JoinAsked { join, from, answer } => self.join_asked(*join, from, answer),
-            Heard::RenewAsked { node, csr, answer } => self.renew_asked(node, &csr, &answer),
-            Heard::Host { node } => self.host_heard(now, node),
-            Heard::Machine => {
+            RpcEvent::Forwarded { request, answer } => self.forwarded(request, answer.as_deref()),
+            RpcEvent::JoinAsked { join, from, answer } => self.join_asked(*join, from, answer),
+            RpcEvent::RenewAsked { node, csr, answer } => self.renew_asked(node, &csr, &answer),
+            RpcEvent::Host { node } => self.host_heard(now, node),
+            RpcEvent::Machine => {
                 self.to_worker.push_back(worker::io::Input::Links(address::links()));
                 self.look_at_addresses();
                 self.look_at_self();
             }
-            Heard::Found { addresses } => self.found_names(addresses),
-            Heard::Renewed { role } => self.renewed(role),
+            RpcEvent::Found { addresses } => self.found_names(addresses),
+            RpcEvent::Renewed { role } => self.renewed(role),
         }
     }
 

@@ -71,7 +71,7 @@ pub(super) enum Ended {
 pub(super) struct Node {
     pub(super) id: NodeId,
     /// None on a worker.
-    pub(super) seat: Option<Seat>,
+    pub(super) seat: Option<ManagerState>,
     pub(super) worker: Worker,
     pub(super) plane: PlaneThread,
     pub(super) acts: Acts,
@@ -80,7 +80,7 @@ pub(super) struct Node {
 
 /// The manager state machine and its Raft log thread.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct ManagerState {
     pub(super) manager: Manager,
     pub(super) log: LogThread,
 }
@@ -403,7 +403,7 @@ impl EventLoop {
             self.watch_nodes(now.mono);
             if let Some(managers) = self.new_managers() {
                 self.note_managers(managers.clone());
-                self.tell_all(crate::model::peer::Told::Managers(managers), false);
+                self.tell_all(crate::model::peer::SessionUpdate::Managers(managers), false);
             }
             self.tell_gossip_of_nodes();
             self.tell_trust_of_nodes();

@@ -8,7 +8,7 @@ use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::logic::manager::Manager;
 use crate::model::node::NodeState;
-use crate::model::peer::Parting;
+use crate::model::peer::CloseReason;
 
 /// The state changes that are still to be logged.
 #[derive(Debug, Default)]
@@ -16,13 +16,18 @@ pub(in crate::daemon) struct NodeLog {
     /// The state that was last logged for each node.
     states: BTreeMap<NodeId, NodeState>,
     /// Emptied in each turn of the event loop.
-    pending: Vec<(NodeId, NodeState, Parting)>,
+    pending: Vec<(NodeId, NodeState, CloseReason)>,
 }
 
 impl NodeLog {
     /// Records a node's state. `Unknown` is logged only for a node that was ready: it is normal
     /// while a node joins, returns or looks for a new leader.
-    pub(in crate::daemon) fn record(&mut self, node: NodeId, state: NodeState, parting: Parting) {
+    pub(in crate::daemon) fn record(
+        &mut self,
+        node: NodeId,
+        state: NodeState,
+        parting: CloseReason,
+    ) {
         let last = self.states.get(&node).copied();
         let expected = state == NodeState::Unknown && last != Some(NodeState::Ready);
         if last != Some(state) && !expected {
@@ -45,14 +50,16 @@ impl NodeLog {
         let line = |(node, state, parting)| {
             let (level, text) = match (state, parting) {
                 (NodeState::Ready, _) => (Level::Info, "Ready"),
-                (NodeState::Unknown, Parting::Restarts) => {
+                (NodeState::Unknown, CloseReason::Restarts) => {
                     (Level::Info, "Unknown: its daemon stopped; its tasks keep running")
                 }
-                (NodeState::Unknown, Parting::Silent | Parting::GoesDown) => {
+                (NodeState::Unknown, CloseReason::Silent | CloseReason::GoesDown) => {
                     (Level::Warn, "Unknown: the connection to its daemon was lost")
                 }
-                (NodeState::Down, Parting::GoesDown) => (Level::Info, "Down: it shut down or left"),
-                (NodeState::Down, Parting::Silent | Parting::Restarts) => {
+                (NodeState::Down, CloseReason::GoesDown) => {
+                    (Level::Info, "Down: it shut down or left")
+                }
+                (NodeState::Down, CloseReason::Silent | CloseReason::Restarts) => {
                     (Level::Warn, "Down: it does not respond")
                 }
             };

@@ -18,7 +18,7 @@ use crate::daemon::security::autolock::new_key;
 use crate::daemon::storage::identity::Identity;
 use crate::host::vault::{Found, Vault, VaultError};
 use crate::logic::allocator::subnets;
-use crate::model::cluster::Founding;
+use crate::model::cluster::BootstrapOptions;
 use crate::model::network::Subnet;
 use crate::model::node::Role;
 use crate::model::unlock_key::UnlockKey;
@@ -30,7 +30,7 @@ const FIRST: u64 = 1;
 pub(in crate::daemon) enum Entry {
     /// The node created the swarm. The response is sent once that is persisted.
     Made {
-        founding: Founding,
+        founding: BootstrapOptions,
         certificate_life: Option<Span>,
         /// With autolock: the vault, whose keys are already encrypted, and its unlock key.
         unlock: Option<(Vault, UnlockKey)>,
@@ -52,7 +52,7 @@ impl Entry {
 
 /// Rejects address pools that cannot fit the initial networks without overlapping the host's
 /// routes.
-fn check_pools(founding: &Founding, routes: &[Subnet]) -> Result<(), Failure> {
+fn check_pools(founding: &BootstrapOptions, routes: &[Subnet]) -> Result<(), Failure> {
     let prefix = founding.subnet_prefix.unwrap_or(subnets::PREFIX);
     if founding.pools.is_empty() || subnets::first(&founding.pools, prefix, routes).is_some() {
         return Ok(());

@@ -9,7 +9,7 @@ use crate::daemon::event_loop::{EventLoop, reply};
 use crate::daemon::handle::{Failure, InitRequest};
 use crate::daemon::storage::identity::is_foreign;
 use crate::host::address;
-use crate::model::cluster::Founding;
+use crate::model::cluster::BootstrapOptions;
 
 /// A pending `init` request.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl EventLoop {
     /// Sets the bootstrap parameters and the channel to notify once the cluster is persisted.
     pub(in crate::daemon) fn answer_init(
         &mut self,
-        founding: Founding,
+        founding: BootstrapOptions,
         certificate_life: Option<Span>,
         answer: SyncSender<Result<NodeId, Failure>>,
     ) {

@@ -17,7 +17,9 @@ use crate::daemon::security::credentials;
 use crate::daemon::storage::identity::{self, Identity};
 use crate::host::address;
 use crate::host::os::clock;
-use crate::host::peers::{self, Clocks, DialError, Endpoint, Expected, PORT, Papers, resolve};
+use crate::host::peers::{
+    self, Clocks, DialError, Endpoint, Expected, JoinCredentials, PORT, resolve,
+};
 use crate::host::pki::{Credentials, NodeKey, Trust};
 use crate::logic::manager::wire;
 use crate::model::join_token::JoinToken;
@@ -140,7 +142,7 @@ impl Host {
         }
     }
 
-    fn keep(&self, made: &Identity, papers: &Papers) -> Result<(), Failure> {
+    fn keep(&self, made: &Identity, papers: &JoinCredentials) -> Result<(), Failure> {
         let failed = |err: &dyn std::error::Error| Failure::Host(chain::text(err));
         self.empty_log().map_err(|err| failed(&err))?;
         credentials::write_managers(&self.data, &papers.managers).map_err(|err| failed(&err))?;
@@ -159,7 +161,7 @@ async fn ask_all(
     key: &mut NodeKey,
     request: &peers::JoinRequest,
     last: &Cell<String>,
-) -> Result<Papers, Failure> {
+) -> Result<JoinCredentials, Failure> {
     loop {
         let (mut failed, mut busy, mut hope) = (None, false, false);
         for manager in managers {
@@ -253,7 +255,7 @@ async fn ask(
     token: &JoinToken,
     key: &NodeKey,
     request: &peers::JoinRequest,
-) -> Result<Papers, AskError> {
+) -> Result<JoinCredentials, AskError> {
     let mut addresses = resolve(manager).await.map_err(AskError::Resolve)?;
     let mut hops = 0;
     loop {

@@ -13,7 +13,7 @@ use crate::base::id::TaskId;
 use crate::base::rng::Rng;
 use crate::base::time::Span;
 use crate::daemon::Fatal;
-use crate::daemon::event_loop::{EventLoop, Node, Seat, Setting};
+use crate::daemon::event_loop::{EventLoop, ManagerState, Node, Setting};
 use crate::daemon::executor::pool::Acts;
 use crate::daemon::executor::steps::{Findings, Steps};
 use crate::daemon::handle::Shared;
@@ -60,7 +60,7 @@ struct Opened {
     founding: Option<Authority>,
     managers: Vec<ManagerAddress>,
     /// None on a worker.
-    seat: Option<Seat>,
+    seat: Option<ManagerState>,
     vault: Vault,
 }
 
@@ -259,7 +259,7 @@ impl Host {
         identity: &Identity,
         shared: &Arc<Shared>,
         vault: &Vault,
-    ) -> Result<Seat, Fatal> {
+    ) -> Result<ManagerState, Fatal> {
         let (wal, recovered) = self.open_log(vault)?;
         let manager = Manager::new(
             manager::io::Config {
@@ -278,7 +278,7 @@ impl Host {
         .map_err(|err| Fatal::new("cannot read what the log holds", err))?;
         let log = LogThread::start(wal, self.data.raft(), shared.event_loop.clone())
             .map_err(|err| thread("log", err))?;
-        Ok(Seat { manager, log })
+        Ok(ManagerState { manager, log })
     }
 
     /// Creates a manager with an empty log. The leader replicates the full state to it.
@@ -287,7 +287,7 @@ impl Host {
         identity: &Identity,
         shared: &Arc<Shared>,
         vault: &Vault,
-    ) -> Result<Seat, Fatal> {
+    ) -> Result<ManagerState, Fatal> {
         self.empty_log()?;
         self.open_seat(identity, shared, vault)
     }

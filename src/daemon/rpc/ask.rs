@@ -8,7 +8,7 @@ use async_io::Timer;
 use smol::future::or;
 
 use super::peer::{self, CallError};
-use super::{Heard, Shared};
+use super::{RpcEvent, Shared};
 use crate::base::chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Span;
@@ -64,7 +64,7 @@ pub(super) async fn forward(
             Err(err) => log::debug!("a command: {}", chain::text(&err)),
         }
     }
-    shared.tell(Heard::Forwarded { request, answer }).await;
+    shared.tell(RpcEvent::Forwarded { request, answer }).await;
 }
 
 /// Checks whether a node's host responds. Tries both the control port and the mesh port, since a
@@ -84,7 +84,7 @@ pub(super) async fn probe(shared: Arc<Shared>, node: NodeId, address: String) {
         false
     };
     if or(or(answered(*calls), answered(mesh)), late).await {
-        shared.tell(Heard::Host { node }).await;
+        shared.tell(RpcEvent::Host { node }).await;
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) async fn find(shared: Arc<Shared>, names: Vec<String>) {
         }
     }
     let all = addresses.iter().map(ToString::to_string).collect();
-    shared.tell(Heard::Found { addresses }).await;
+    shared.tell(RpcEvent::Found { addresses }).await;
     knock(all).await;
 }
 
@@ -176,7 +176,7 @@ pub(super) async fn renew_now(shared: &Shared, whom: Whom) -> bool {
             log::info!("this node has a new certificate");
             shared.book().renewals += 1;
             shared.wake();
-            shared.tell(Heard::Renewed { role }).await;
+            shared.tell(RpcEvent::Renewed { role }).await;
             true
         }
         Err(err) => {
@@ -192,7 +192,7 @@ async fn renewed(shared: &Shared, whom: Whom) -> Result<crate::model::node::Role
     let credentials = if leads {
         let csr = key.request()?;
         let (answer, comes) = async_channel::bounded(1);
-        shared.tell(Heard::RenewAsked { node: shared.node, csr, answer }).await;
+        shared.tell(RpcEvent::RenewAsked { node: shared.node, csr, answer }).await;
         let renewed = comes.recv().await.map_err(|_gone| RenewError::Gone)??;
         let roots = renewed.roots.into_iter().map(Root::parse).collect::<Result<_, _>>()?;
         Credentials::new(key, renewed.certificate, roots, clock::wall())?

@@ -12,7 +12,7 @@ use crate::model::peer::ManagerAddress;
 
 /// This node's current view of the managers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Book {
+pub(super) struct ManagerDirectory {
     /// The addresses of the other managers.
     pub(super) managers: BTreeMap<NodeId, String>,
     pub(super) leader: Option<NodeId>,
@@ -75,7 +75,7 @@ pub(in crate::daemon) struct Hints {
     pub(in crate::daemon) leader: Option<NodeId>,
 }
 
-impl Book {
+impl ManagerDirectory {
     /// Whether a node is in the leader's latest manager list. A certificate is not enough, since a
     /// demoted or removed manager still has one.
     pub(super) fn is_known(&self, manager: NodeId) -> bool {
@@ -138,10 +138,10 @@ mod tests {
 
     #[test]
     fn raft_outranks_gossip_on_whether_the_leader_is_new() {
-        let book = |leader: Option<u128>, hint: Option<u128>| Book {
+        let book = |leader: Option<u128>, hint: Option<u128>| ManagerDirectory {
             leader: leader.map(NodeId::new),
             hints: Hints { leader: hint.map(NodeId::new), ..Hints::default() },
-            ..Book::default()
+            ..ManagerDirectory::default()
         };
         for (earlier, now, is_new) in [
             (book(Some(1), None), book(Some(2), None), true),
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn manager_ignores_knocks_from_known_manager_addresses() {
-        let mut book = Book { is_manager: true, ..Book::default() };
+        let mut book = ManagerDirectory { is_manager: true, ..ManagerDirectory::default() };
         for (node, address) in [(1, "10.0.0.1:2377"), (2, "[fd00::2]:2377")] {
             book.managers.insert(NodeId::new(node), address.to_owned());
         }

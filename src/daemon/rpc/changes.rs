@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_io::Timer;
 use smol::future::or;
 
-use super::{Heard, Shared};
+use super::{RpcEvent, Shared};
 use crate::host::netlink::AddressEvents;
 use crate::host::os::device_events::DeviceEvents;
 
@@ -36,7 +36,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             return log::warn!("changes of this machine are not seen any more: {err}");
         }
         Timer::after(SETTLE).await;
-        shared.tell(Heard::Machine).await;
+        shared.tell(RpcEvent::Machine).await;
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 pub(super) async fn watch_volumes(shared: Arc<Shared>) {
     loop {
         shared.runtime.volumes().index().changed().await;
-        shared.tell(Heard::Machine).await;
+        shared.tell(RpcEvent::Machine).await;
         Timer::after(SETTLE).await;
     }
 }

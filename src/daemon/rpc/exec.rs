@@ -37,13 +37,13 @@ const SIGN_EVERY: Duration = Duration::from_secs(2);
 const LAST_WORD_MAX: Duration = Duration::from_secs(1);
 
 /// A permit to run one process, held by its connection and released on drop.
-struct Place {
+struct Permit {
     shared: Arc<Shared>,
     /// Whether the process is detached.
     left: bool,
 }
 
-impl Place {
+impl Permit {
     fn take(shared: &Arc<Shared>, left: bool) -> Option<Self> {
         let place = Self { shared: Arc::clone(shared), left };
         let before = place.taken().fetch_add(1, Ordering::AcqRel);
@@ -62,7 +62,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.taken().fetch_sub(1, Ordering::AcqRel);
     }
@@ -74,7 +74,7 @@ pub(super) async fn serve(
     accepted: Accepted,
     tasks: &Tasks,
 ) -> Result<(), ConnectionError> {
-    let Some(mut place) = Place::take(&shared, false) else {
+    let Some(mut place) = Permit::take(&shared, false) else {
         let text =
             format!("this node runs {SERVED_MAX} processes for users of other nodes already");
         accepted.refuse(Refusal::Busy(text)).await;
@@ -90,7 +90,7 @@ pub(super) async fn serve(
     // Spawned separately, because the process may outlive the connection.
     tasks.spawn(execs::run(runtime, work));
     let place = Some(RefCell::new(place));
-    let heard = Heard { pieces: line.input, others: Some(line.control), place };
+    let heard = ExecReceiver { pieces: line.input, others: Some(line.control), place };
     carry(welcomed.connection, Says { words: line.said, others: None }, heard).await
 }
 
@@ -101,7 +101,7 @@ pub(super) async fn ask(shared: Arc<Shared>, node: NodeId, address: String, work
         let mut connection = super::logs::dial(&shared, node, &address, Call::Exec).await?;
         let sent = connection.sender.send(&Message::AskExec(asked)).await;
         sent.map_err(|err| chain::text(&err))?;
-        let heard = Heard { pieces: said.clone(), others: None, place: None };
+        let heard = ExecReceiver { pieces: said.clone(), others: None, place: None };
         let carried = carry(connection, Says { words: input, others: Some(control) }, heard).await;
         carried.map_err(|err| chain::text(&err))
     };
@@ -124,11 +124,11 @@ struct Says {
 }
 
 /// The destinations of incoming messages.
-struct Heard {
+struct ExecReceiver {
     pieces: Sender<ExecWord>,
     others: Option<Sender<ExecWord>>,
     /// The process's permit, on the node that runs it.
-    place: Option<RefCell<Place>>,
+    place: Option<RefCell<Permit>>,
 }
 
 /// The send window, in chunks.
@@ -160,7 +160,11 @@ impl Credit {
 }
 
 /// Relays messages until the final one is sent, the user disconnects or the connection fails.
-async fn carry(connection: Connection, says: Says, heard: Heard) -> Result<(), ConnectionError> {
+async fn carry(
+    connection: Connection,
+    says: Says,
+    heard: ExecReceiver,
+) -> Result<(), ConnectionError> {
     let Connection { mut sender, mut receiver } = connection;
     let credit = Credit::new();
     let (speak, words) = async_channel::bounded(1);
@@ -180,10 +184,10 @@ async fn carry(connection: Connection, says: Says, heard: Heard) -> Result<(), C
         std::future::pending().await
     };
     let spoken = async { End::Spoken(or(speak_out(&mut sender, &words), outgoing).await) };
-    let ended = or(async { End::Heard((&mut incoming).await) }, spoken).await;
+    let ended = or(async { End::ExecReceiver((&mut incoming).await) }, spoken).await;
     match ended {
-        End::Heard(true) => Ok(()),
-        End::Heard(false) => Err(broken.take().unwrap_or(ConnectionError::Closed)),
+        End::ExecReceiver(true) => Ok(()),
+        End::ExecReceiver(false) => Err(broken.take().unwrap_or(ConnectionError::Closed)),
         End::Spoken(Err(err)) => Err(err),
         End::Spoken(Ok(())) => {
             sender.close().await;
@@ -196,7 +200,7 @@ async fn carry(connection: Connection, says: Says, heard: Heard) -> Result<(), C
 
 enum End {
     /// The incoming side ended. True if the final message arrived.
-    Heard(bool),
+    ExecReceiver(bool),
     /// The outgoing side finished or failed.
     Spoken(Result<(), ConnectionError>),
 }
@@ -204,7 +208,7 @@ enum End {
 /// Dispatches incoming messages until the connection fails.
 async fn hear(
     receiver: &mut peers::Receiver,
-    heard: &Heard,
+    heard: &ExecReceiver,
     credit: &Credit,
     came: &Sender<ExecWord>,
 ) -> ConnectionError {
@@ -233,7 +237,7 @@ async fn hear(
 }
 
 /// Delivers incoming messages and acknowledges each chunk. Returns true after the final message.
-async fn pass(comes: &Receiver<ExecWord>, heard: &Heard, speak: &Sender<ExecWord>) -> bool {
+async fn pass(comes: &Receiver<ExecWord>, heard: &ExecReceiver, speak: &Sender<ExecWord>) -> bool {
     while let Ok(word) = comes.recv().await {
         let is_last = matches!(word, ExecWord::Exited(_) | ExecWord::Failed(_));
         let is_piece = is_piece(&word);

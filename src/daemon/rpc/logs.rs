@@ -23,9 +23,9 @@ const WAIT: Duration = Duration::from_millis(200);
 const SIGN_EVERY: Duration = Duration::from_secs(1);
 
 /// A permit to serve one stream, released on drop.
-struct Place(Arc<Shared>);
+struct Permit(Arc<Shared>);
 
-impl Place {
+impl Permit {
     fn take(shared: &Arc<Shared>) -> Option<Self> {
         let before = shared.logs_served.fetch_add(1, Ordering::AcqRel);
         let place = Self(Arc::clone(shared));
@@ -33,7 +33,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.logs_served.fetch_sub(1, Ordering::AcqRel);
     }
@@ -41,7 +41,7 @@ impl Drop for Place {
 
 /// Streams logs to a manager until they end or it disconnects.
 pub(super) async fn serve(shared: Arc<Shared>, accepted: Accepted) -> Result<(), ConnectionError> {
-    let Some(_place) = Place::take(&shared) else {
+    let Some(_place) = Permit::take(&shared) else {
         let text = format!("this node reads logs for {SERVED_MAX} users already");
         accepted.refuse(Refusal::Busy(text)).await;
         return Ok(());

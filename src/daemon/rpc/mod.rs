@@ -2,7 +2,7 @@
 //! worker's session with the leader and renews the certificate.
 //!
 //! The event loop holds a [`Links`] and never blocks on it: outgoing messages go into bounded
-//! outboxes or the thread's command queue, and incoming ones arrive as [`Heard`] events. This
+//! outboxes or the thread's command queue, and incoming ones arrive as [`RpcEvent`] events. This
 //! module knows only about connections; the event loop supplies the leader, the managers and the
 //! nodes. An unauthenticated host can reach the event loop only with a single join request, whose
 //! response is awaited.
@@ -33,8 +33,8 @@ use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender;
 
-use self::book::Book;
 pub(in crate::daemon) use self::book::Hints;
+use self::book::ManagerDirectory;
 pub(in crate::daemon) use self::volumes::VolumeQuery;
 use crate::base::id::{NodeId, RequestId, TaskId};
 use crate::base::time::Time;
@@ -44,14 +44,14 @@ use crate::daemon::executor::logs::Said;
 use crate::daemon::executor::stale_images::StaleImages;
 use crate::daemon::handle::{Event, Runtime};
 use crate::host::os::clock::Clock;
-use crate::host::peers::{Drain, Endpoint, Forwarder, Listener, Outbox, Seats};
+use crate::host::peers::{ConnectionLimits, Drain, Endpoint, Forwarder, Listener, Outbox};
 use crate::host::pki::{Credentials, PkiError, Root};
 use crate::host::vault::Vault;
 use crate::logic::manager::wire;
 use crate::model::node::{NodeDescription, Role};
 use crate::model::peer::{
-    AskedLogs, Certified, Join, Joined, ManagerAddress, Message, Parting, Present, Refusal,
-    Renewed, Told,
+    AskedLogs, Certified, CloseReason, Join, Joined, ManagerAddress, Message, Present, Refusal,
+    Renewed, SessionUpdate,
 };
 use crate::model::schema::BASE_LEVEL;
 
@@ -65,7 +65,7 @@ pub(in crate::daemon) type AnswerTo<T> = Sender<Result<T, Refusal>>;
 
 /// An event from the connection thread.
 #[derive(Debug)]
-pub(in crate::daemon) enum Heard {
+pub(in crate::daemon) enum RpcEvent {
     /// A Raft message from another manager.
     Peer { from: NodeId, bytes: Vec<u8> },
     /// The Raft connection to another manager is established.
@@ -88,7 +88,7 @@ pub(in crate::daemon) enum Heard {
     /// A node sent a heartbeat.
     Alive { node: NodeId, number: u64, _word: serve::Word },
     /// A node's session ended.
-    Ended { node: NodeId, number: u64, parting: Parting },
+    Ended { node: NodeId, number: u64, parting: CloseReason },
     /// A node joined but failed to start.
     Withdrawn { node: NodeId },
     /// This node opened a session with the leader. Dropping `outbox` closes it.
@@ -100,7 +100,7 @@ pub(in crate::daemon) enum Heard {
     /// The leader acknowledged the heartbeat that was sent at `at`.
     Leader { number: u64, at: Time },
     /// The leader sent another kind of session update.
-    Told { number: u64, told: Told },
+    SessionUpdate { number: u64, told: SessionUpdate },
     /// This node's session ended.
     Lost { number: u64 },
     /// The leader rejected this node's session, or a manager reported that it was removed.
@@ -188,7 +188,7 @@ struct Shared {
     /// The base of the node description that is sent at the start of a session.
     description: NodeDescription,
     numbers: AtomicU64,
-    book: Mutex<Book>,
+    book: Mutex<ManagerDirectory>,
     /// Wakes the session when the book changes.
     changed: Sender<()>,
     /// Wakes the calls that a change of the book makes obsolete.
@@ -240,7 +240,7 @@ pub(in crate::daemon) enum TrustError {
 #[derive(Debug)]
 pub(in crate::daemon) struct Links {
     shared: Arc<Shared>,
-    seats: Seats,
+    seats: ConnectionLimits,
     orders: Sender<Order>,
     /// The Raft message queue for each other manager.
     outboxes: BTreeMap<NodeId, Outbox>,
@@ -281,7 +281,11 @@ impl Links {
             vault,
             description,
             numbers: AtomicU64::new(0),
-            book: Mutex::new(Book { managers, advertise, ..Book::default() }),
+            book: Mutex::new(ManagerDirectory {
+                managers,
+                advertise,
+                ..ManagerDirectory::default()
+            }),
             changed,
             watch: watch::Watch::default(),
             credentials: Mutex::new(credentials),
@@ -388,7 +392,7 @@ impl Links {
         self.shared.book().leader()
     }
 
-    /// Forwards a command. The response arrives as [`Heard::Forwarded`]. Returns false if it cannot
+    /// Forwards a command. The response arrives as [`RpcEvent::Forwarded`]. Returns false if it cannot
     /// be queued.
     pub(in crate::daemon) fn forward(
         &self,
@@ -399,7 +403,7 @@ impl Links {
         self.order(Order::Forward { request, leader, bytes })
     }
 
-    /// Probes a node's host. A response arrives as [`Heard::Host`].
+    /// Probes a node's host. A response arrives as [`RpcEvent::Host`].
     pub(in crate::daemon) fn probe(&self, node: NodeId, address: String) {
         self.order(Order::Probe { node, address });
     }
@@ -437,12 +441,12 @@ impl Links {
         self.order(Order::Exec { node, address, work });
     }
 
-    /// Resolves hostnames. The result arrives as [`Heard::Found`].
+    /// Resolves hostnames. The result arrives as [`RpcEvent::Found`].
     pub(in crate::daemon) fn find(&self, names: Vec<String>) {
         self.order(Order::Find { names });
     }
 
-    /// Renews the certificate. Success is reported as [`Heard::Renewed`].
+    /// Renews the certificate. Success is reported as [`RpcEvent::Renewed`].
     pub(in crate::daemon) fn renew(&self) {
         self.order(Order::Renew);
     }
@@ -502,14 +506,14 @@ impl Links {
         sent.is_ok()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Book)) {
+    fn change(&self, change: impl FnOnce(&mut ManagerDirectory)) {
         change(&mut self.shared.book());
         self.shared.wake();
     }
 }
 
 impl Shared {
-    fn book(&self) -> MutexGuard<'_, Book> {
+    fn book(&self) -> MutexGuard<'_, ManagerDirectory> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -521,7 +525,7 @@ impl Shared {
     /// would otherwise last until its timeout.
     async fn unless<T>(
         &self,
-        is_obsolete: impl Fn(&Book) -> bool,
+        is_obsolete: impl Fn(&ManagerDirectory) -> bool,
         work: impl Future<Output = T>,
     ) -> Option<T> {
         let obsolete = async {
@@ -544,14 +548,14 @@ impl Shared {
     }
 
     /// Sends an event to the event loop, which stops this thread before it exits.
-    async fn tell(&self, heard: Heard) {
+    async fn tell(&self, heard: RpcEvent) {
         if self.events.send(Event::Link(heard)).await.is_err() {
             log::debug!("something was heard after the daemon stopped");
         }
     }
 
     /// Sends an event to the event loop without waiting. Returns false if that is not possible.
-    fn try_tell(&self, heard: Heard) -> bool {
+    fn try_tell(&self, heard: RpcEvent) -> bool {
         self.events.try_send(Event::Link(heard)).is_ok()
     }
 

@@ -12,7 +12,7 @@ use async_io::Timer;
 use smol::future::or;
 
 use super::peer::{self, CallError};
-use super::{Book, Heard, Shared};
+use super::{ManagerDirectory, RpcEvent, Shared};
 use crate::base::chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
@@ -66,7 +66,7 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
         }
         let (mut wait, found) = (RETRY, find(&shared, &book, &mut turn).await);
         if let Err(refusal @ Refusal::Removed) = found {
-            shared.tell(Heard::Refused { refusal }).await;
+            shared.tell(RpcEvent::Refused { refusal }).await;
             wait = RETRY_REFUSED;
         } else if let Ok((leader, connection)) = found {
             let number = shared.number();
@@ -75,7 +75,7 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
             let present = Present { description, advertise: book.advertise.clone(), restarted };
             restarted = false;
             if outbox.push(&Message::Present(present)) {
-                shared.tell(Heard::Opened { number, leader, outbox }).await;
+                shared.tell(RpcEvent::Opened { number, leader, outbox }).await;
                 let (ended, end) = async_channel::bounded(1);
                 let mut ears = Ears::new(&shared, number, ended);
                 let carried = async {
@@ -97,7 +97,7 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
                     }
                     Err(ConnectionError::Refused(refusal)) => {
                         log::warn!("the leader refuses this node's session: {refusal}");
-                        shared.tell(Heard::Refused { refusal }).await;
+                        shared.tell(RpcEvent::Refused { refusal }).await;
                         wait = refused;
                         refused = (refused * 2).min(RETRY_REFUSED);
                     }
@@ -106,7 +106,7 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
                         refused = RETRY;
                     }
                 }
-                shared.tell(Heard::Lost { number }).await;
+                shared.tell(RpcEvent::Lost { number }).await;
             }
         }
         pause(&shared, &book, &changes, wait).await;
@@ -114,7 +114,7 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
 }
 
 /// Waits before the next attempt, unless the leader or the hints differ from those in `book`.
-async fn pause(shared: &Shared, book: &Book, changes: &Receiver<()>, wait: Duration) {
+async fn pause(shared: &Shared, book: &ManagerDirectory, changes: &Receiver<()>, wait: Duration) {
     let timeout = async {
         Timer::after(wait).await;
     };
@@ -132,7 +132,7 @@ async fn pause(shared: &Shared, book: &Book, changes: &Receiver<()>, wait: Durat
 /// Connects to the leader, as named by this node's manager or by a redirect from any manager.
 async fn find(
     shared: &Shared,
-    book: &Book,
+    book: &ManagerDirectory,
     turn: &mut usize,
 ) -> Result<(NodeId, Connection), Refusal> {
     let none = || Refusal::NotLeader { leader: None };
@@ -221,7 +221,7 @@ impl<'a> Ears<'a> {
         let heard = match message {
             Message::Pong(asked) => {
                 let at = self.began + Span::from_millis(asked);
-                Some(Heard::Leader { number, at: at.min(self.shared.clock.mono()) })
+                Some(RpcEvent::Leader { number, at: at.min(self.shared.clock.mono()) })
             }
             Message::Part(bytes) => {
                 if self.parts.len() + bytes.len() > ASSIGNMENTS_BYTES_MAX {
@@ -233,14 +233,14 @@ impl<'a> Ears<'a> {
             Message::Assign(bytes) => {
                 let mut whole = std::mem::take(&mut self.parts);
                 whole.extend_from_slice(&bytes);
-                Some(Heard::Assigned { number, bytes: whole })
+                Some(RpcEvent::Assigned { number, bytes: whole })
             }
             Message::Mesh(bytes) => {
                 let mut whole = std::mem::take(&mut self.parts);
                 whole.extend_from_slice(&bytes);
-                Some(Heard::Mesh { number, bytes: whole })
+                Some(RpcEvent::Mesh { number, bytes: whole })
             }
-            Message::Told(told) => Some(Heard::Told { number, told }),
+            Message::SessionUpdate(told) => Some(RpcEvent::SessionUpdate { number, told }),
             // These messages are not valid in this direction of a session.
             Message::Hello(_)
             | Message::Welcome(_)

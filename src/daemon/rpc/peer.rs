@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_io::Timer;
 
-use super::{Book, Heard, Links, Order, Shared};
+use super::{Links, ManagerDirectory, Order, RpcEvent, Shared};
 use crate::base::chain;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
@@ -59,7 +59,7 @@ pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: Drain) {
         let mut opened = shared.book().incoming(node).opened;
         // An incoming connection shows that the manager is back, so a pending SYN or a retry wait
         // is cut short. Only once: two managers that dial at the same time must both finish.
-        let has_called = |book: &Book| !hurried && book.incoming(node).opened != opened;
+        let has_called = |book: &ManagerDirectory| !hurried && book.incoming(node).opened != opened;
         let dialled = shared.unless(has_called, dialled).await;
         hurried = dialled.is_none();
         match dialled {
@@ -69,8 +69,8 @@ pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: Drain) {
                 drain.clear();
                 log::info!("connected to the manager of node {node}");
                 let losses = shared.book().incoming(node).after_loss;
-                shared.tell(Heard::Reachable { peer: node }).await;
-                let is_stale = |book: &Book| book.incoming(node).after_loss != losses;
+                shared.tell(RpcEvent::Reachable { peer: node }).await;
+                let is_stale = |book: &ManagerDirectory| book.incoming(node).after_loss != losses;
                 let carried = Box::pin(connection.carry(&drain, |_nothing| {}));
                 match shared.unless(is_stale, carried).await {
                     None => continue,
@@ -178,7 +178,7 @@ pub(super) fn hear_former(shared: &Shared, node: NodeId, from: IpAddr) {
     }
     let word = raft::Message { epoch: 0, term: 0, body: raft::Body::HeartbeatReply { read: 0 } };
     let Ok(bytes) = codec::encode_message(&word) else { return };
-    if !shared.try_tell(Heard::Peer { from: node, bytes }) {
+    if !shared.try_tell(RpcEvent::Peer { from: node, bytes }) {
         log::debug!("node {node} is a manager no more, and is told so when it calls again");
     }
 }

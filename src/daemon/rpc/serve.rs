@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::obey::Tasks;
-use super::{Heard, Shared, peer};
+use super::{RpcEvent, Shared, peer};
 use crate::base::chain;
 use crate::base::id::NodeId;
 use crate::host::peers::{
     Accepted, ConnectionError, FORWARD_IDLE_MAX, GreetError, Incoming, Listener, Outbox, Welcomed,
 };
 use crate::logic::manager::wire::REPORT_BYTES_MAX;
-use crate::model::peer::{Call, Caller, Message, Parting, Present, Refusal};
+use crate::model::peer::{Call, Caller, CloseReason, Message, Present, Refusal};
 
 /// Limit on the total size of reports queued for the event loop; one report may overshoot it. A
 /// node that sends another loses its session and resends its full state in the next one.
@@ -135,7 +135,7 @@ async fn join(
     let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
     let Message::Join(join) = welcomed.question().await? else { return Ok(()) };
     let (answer, comes) = async_channel::bounded(1);
-    shared.tell(Heard::JoinAsked { join: Box::new(join), from, answer }).await;
+    shared.tell(RpcEvent::JoinAsked { join: Box::new(join), from, answer }).await;
     welcomed.answer(&answered(comes.recv().await, Message::Joined)).await
 }
 
@@ -143,7 +143,7 @@ async fn renew(shared: &Shared, accepted: Accepted, node: NodeId) -> Result<(), 
     let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
     let Message::Renew(csr) = welcomed.question().await? else { return Ok(()) };
     let (answer, comes) = async_channel::bounded(1);
-    shared.tell(Heard::RenewAsked { node, csr, answer }).await;
+    shared.tell(RpcEvent::RenewAsked { node, csr, answer }).await;
     welcomed.answer(&answered(comes.recv().await, Message::Renewed)).await
 }
 
@@ -161,7 +161,7 @@ async fn raft(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<(), C
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
     let carried = welcomed.connection.carry(&drain, |message| {
         if let Message::Raft(bytes) = message
-            && !shared.try_tell(Heard::Peer { from, bytes })
+            && !shared.try_tell(RpcEvent::Peer { from, bytes })
         {
             log::debug!("what the consensus of node {from} says is dropped: too much waits");
         }
@@ -186,7 +186,7 @@ async fn session(
     let present = match welcomed.connection.receiver.receive().await? {
         Message::Present(present) => Box::new(present),
         Message::GoingDown => {
-            shared.tell(Heard::Withdrawn { node }).await;
+            shared.tell(RpcEvent::Withdrawn { node }).await;
             return Ok(());
         }
         _other => return Ok(()),
@@ -194,7 +194,7 @@ async fn session(
     let number = shared.number();
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
     // The event loop owns the only outbox and closes the session by dropping it.
-    shared.tell(Heard::Began { node, number, role, certified, present, from, outbox }).await;
+    shared.tell(RpcEvent::Began { node, number, role, certified, present, from, outbox }).await;
     let (ended, end) = async_channel::bounded(1);
     let end_now = |why: &str| {
         log::warn!("the session of node {node} is ended: {why}");
@@ -202,27 +202,27 @@ async fn session(
             log::trace!("it ends already");
         }
     };
-    let (mut parts, mut parting, word) = (Vec::new(), Parting::Silent, Word::default());
+    let (mut parts, mut parting, word) = (Vec::new(), CloseReason::Silent, Word::default());
     let carried = welcomed.connection.carry(&drain, |message| {
         let heard = match message {
             // A queued message already proves liveness.
             Message::Ping(_) if word.waiting() > 0 => return,
-            Message::Ping(_) => Heard::Alive { node, number, _word: word.clone() },
+            Message::Ping(_) => RpcEvent::Alive { node, number, _word: word.clone() },
             Message::Part(bytes) if parts.len() + bytes.len() <= REPORT_BYTES_MAX => {
                 return parts.extend_from_slice(&bytes);
             }
             Message::Report(bytes) => {
                 parts.extend_from_slice(&bytes);
                 match Waiting::new(&shared.reports, &word, std::mem::take(&mut parts)) {
-                    Some(report) => Heard::Report { node, number, report },
+                    Some(report) => RpcEvent::Report { node, number, report },
                     None => return end_now("its reports wait already"),
                 }
             }
             Message::Present(Present { description, .. }) => {
-                Heard::Described { node, number, description }
+                RpcEvent::Described { node, number, description }
             }
-            Message::Ending => return parting = Parting::Restarts,
-            Message::GoingDown => return parting = Parting::GoesDown,
+            Message::Ending => return parting = CloseReason::Restarts,
+            Message::GoingDown => return parting = CloseReason::GoesDown,
             other => return end_now(&format!("it says what it may not, kind {}", other.kind().0)),
         };
         if !shared.try_tell(heard) {
@@ -236,7 +236,7 @@ async fn session(
         Ok(())
     };
     let carried = smol::future::or(carried, overrun).await;
-    shared.tell(Heard::Ended { node, number, parting }).await;
+    shared.tell(RpcEvent::Ended { node, number, parting }).await;
     carried
 }
 
@@ -249,7 +249,7 @@ async fn forward(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<()
             return Ok(());
         };
         let (answer, comes) = async_channel::bounded(1);
-        shared.tell(Heard::ForwardAsked { from, bytes, answer }).await;
+        shared.tell(RpcEvent::ForwardAsked { from, bytes, answer }).await;
         let Ok(bytes) = comes.recv().await else { return Ok(()) };
         connection.sender.send(&Message::Forwarded(bytes)).await?;
     }

@@ -21,7 +21,7 @@ use crate::logic::manager::{TooOld, wire};
 use crate::model::cluster_trust::{RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::control::{Identity, REMOVED_MAX};
 use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
-use crate::model::peer::{Certified, Join, Joined, Refusal, Renewed, Told};
+use crate::model::peer::{Certified, Join, Joined, Refusal, Renewed, SessionUpdate};
 
 /// A pending join request.
 #[derive(Debug)]
@@ -199,8 +199,8 @@ impl EventLoop {
         }
         self.identify_proxy();
         self.take_gossip_keys(keys.clone());
-        self.tell_all(Told::Roots(roots), false);
-        self.tell_all(Told::GossipKeys(keys), false);
+        self.tell_all(SessionUpdate::Roots(roots), false);
+        self.tell_all(SessionUpdate::GossipKeys(keys), false);
     }
 
     fn make_trust(&mut self) {

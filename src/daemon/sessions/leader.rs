@@ -14,7 +14,7 @@ use crate::daemon::event_loop::EventLoop;
 use crate::daemon::event_loop::node_log::NodeLog;
 use crate::daemon::event_loop::proposals::Waiter;
 use crate::daemon::event_loop::task_log::TaskLog;
-use crate::daemon::rpc::Heard;
+use crate::daemon::rpc::RpcEvent;
 use crate::daemon::security::rotation::Rotation;
 use crate::daemon::sessions::addresses::{at, call_address, host_of, reached};
 use crate::daemon::sessions::clones::{self, Copies};
@@ -26,7 +26,9 @@ use crate::logic::mesh;
 use crate::logic::worker;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Node, NodeDescription, NodeState, Role};
-use crate::model::peer::{Certified, ManagerAddress, Message, Parting, Present, Refusal, Told};
+use crate::model::peer::{
+    Certified, CloseReason, ManagerAddress, Message, Present, Refusal, SessionUpdate,
+};
 
 /// Interval for contacting nodes without a session. Such a node may be back but not know the
 /// managers' current addresses.
@@ -167,8 +169,8 @@ impl EventLoop {
             let parting = lead.membership.parting(node);
             lead.node_log.record(node, state, parting);
             self.to_manager.push_back(match parting {
-                Parting::GoesDown => Input::NodeShutDown { node },
-                Parting::Silent | Parting::Restarts => Input::Health { node, state },
+                CloseReason::GoesDown => Input::NodeShutDown { node },
+                CloseReason::Silent | CloseReason::Restarts => Input::Health { node, state },
             });
         }
         if lead.knock_at <= now.mono && lead.sessions.len() < lead.watched.len() {
@@ -239,12 +241,12 @@ impl EventLoop {
     }
 
     /// Handles a new session from a node.
-    pub(in crate::daemon) fn began(&mut self, now: Time, heard: Heard) {
-        let Heard::Began { node, number, role, certified, present, from, outbox } = heard else {
+    pub(in crate::daemon) fn began(&mut self, now: Time, heard: RpcEvent) {
+        let RpcEvent::Began { node, number, role, certified, present, from, outbox } = heard else {
             return;
         };
         let Present { description, advertise, restarted } = *present;
-        let managers = Message::Told(Told::Managers(self.own.managers.clone()));
+        let managers = Message::SessionUpdate(SessionUpdate::Managers(self.own.managers.clone()));
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         if seat.manager.store().node(node).is_none() {
             // Not `Refusal::Removed`: a swarm restored from a backup may simply not know the node.
@@ -273,8 +275,8 @@ impl EventLoop {
         // ones.
         let trust = self.issuer.as_ref().is_none_or(|issuer| {
             let (roots, keys) = (issuer.trust.roots.clone(), issuer.trust.gossip_keys.clone());
-            outbox.push(&Message::Told(Told::Roots(roots)))
-                && outbox.push(&Message::Told(Told::GossipKeys(keys)))
+            outbox.push(&Message::SessionUpdate(SessionUpdate::Roots(roots)))
+                && outbox.push(&Message::SessionUpdate(SessionUpdate::GossipKeys(keys)))
         });
         let told = trust && outbox.push(&managers);
         let told = told && (role == Role::Worker || outbox.push(&states(&lead.states)));
@@ -294,7 +296,7 @@ impl EventLoop {
         };
         lead.sessions.insert(node, session);
         lead.membership.begin(now, node);
-        lead.node_log.record(node, NodeState::Ready, Parting::Silent);
+        lead.node_log.record(node, NodeState::Ready, CloseReason::Silent);
         if restarted {
             self.to_manager.push_back(Input::NodeRestarted { node });
         }
@@ -346,7 +348,12 @@ impl EventLoop {
     }
 
     /// Handles the end of a node's session.
-    pub(in crate::daemon) fn session_ended(&mut self, node: NodeId, number: u64, parting: Parting) {
+    pub(in crate::daemon) fn session_ended(
+        &mut self,
+        node: NodeId,
+        number: u64,
+        parting: CloseReason,
+    ) {
         let Some(lead) = &mut self.lead else { return };
         if lead.numbers.get(&node) != Some(&number) {
             return;
@@ -378,7 +385,7 @@ impl EventLoop {
         if !said {
             // Reset the session. The next one starts with the complete assignments.
             let number = session.number;
-            self.session_ended(node, number, Parting::Silent);
+            self.session_ended(node, number, CloseReason::Silent);
         }
     }
 
@@ -393,7 +400,7 @@ impl EventLoop {
             Ok(bytes) => {
                 if !session.outbox.push_long(bytes, Message::Mesh) {
                     let number = session.number;
-                    self.session_ended(node, number, Parting::Silent);
+                    self.session_ended(node, number, CloseReason::Silent);
                 }
             }
             // A new session would not make the update smaller, so the node keeps its current
@@ -417,7 +424,7 @@ impl EventLoop {
         let stale = self.issuer.as_ref().is_some_and(|it| it.is_stale(&session.certified));
         if should != session.role {
             if session.renew_told.is_none_or(|at| now.since(at) >= RENEW_AGAIN)
-                && session.outbox.push(&Message::Told(Told::Renew))
+                && session.outbox.push(&Message::SessionUpdate(SessionUpdate::Renew))
             {
                 session.renew_told = Some(now);
             }
@@ -427,7 +434,7 @@ impl EventLoop {
         // rotation may also be stale.
         if stale
             && lead.stale_told.get(&id).is_none_or(|at| now.since(*at) >= STALE_AGAIN)
-            && session.outbox.push(&Message::Told(Told::Renew))
+            && session.outbox.push(&Message::SessionUpdate(SessionUpdate::Renew))
         {
             lead.stale_told.insert(id, now);
         }
@@ -450,9 +457,9 @@ impl EventLoop {
     }
 
     /// Broadcasts an update to all sessions, or only to managers.
-    pub(in crate::daemon) fn tell_all(&mut self, told: Told, managers_only: bool) {
+    pub(in crate::daemon) fn tell_all(&mut self, told: SessionUpdate, managers_only: bool) {
         let Some(lead) = &mut self.lead else { return };
-        let message = Message::Told(told);
+        let message = Message::SessionUpdate(told);
         let mut failed = Vec::new();
         for (node, session) in &lead.sessions {
             let wanted = !managers_only || session.role == Role::Manager;
@@ -461,7 +468,7 @@ impl EventLoop {
             }
         }
         for (node, number) in failed {
-            self.session_ended(node, number, Parting::Silent);
+            self.session_ended(node, number, CloseReason::Silent);
         }
     }
 
@@ -476,7 +483,7 @@ impl EventLoop {
             now.into_iter().filter(|(id, state)| lead.states.get(id) != Some(state)).collect();
         if !changed.is_empty() {
             lead.states.extend(changed.iter().copied());
-            self.tell_all(Told::States(changed), true);
+            self.tell_all(SessionUpdate::States(changed), true);
         }
     }
 
@@ -513,7 +520,9 @@ fn placed(node: &Node, session: &Session) -> Option<Command> {
 }
 
 fn states(states: &BTreeMap<NodeId, NodeState>) -> Message {
-    Message::Told(Told::States(states.iter().map(|(id, state)| (*id, *state)).collect()))
+    Message::SessionUpdate(SessionUpdate::States(
+        states.iter().map(|(id, state)| (*id, *state)).collect(),
+    ))
 }
 
 fn refuse(outbox: &Outbox, refusal: Refusal) {

@@ -20,7 +20,7 @@ use crate::logic::manager::wire;
 use crate::logic::mesh::{Key, Update};
 use crate::logic::worker::io::Input;
 use crate::model::node::{NodeDescription, NodeState, Role};
-use crate::model::peer::{MANAGERS_MAX, ManagerAddress, Message, Refusal, Told};
+use crate::model::peer::{MANAGERS_MAX, ManagerAddress, Message, Refusal, SessionUpdate};
 
 /// How long the daemon waits at host shutdown to transfer leadership and notify the leader. Without
 /// the notification, replacement tasks start ten seconds later.
@@ -56,7 +56,7 @@ pub(in crate::daemon) struct Own {
 enum Early {
     Leader(Time),
     Mesh(Vec<u8>),
-    Told(Told),
+    SessionUpdate(SessionUpdate),
 }
 
 /// Maximum number of buffered updates. A real leader sends fewer before its assignments.
@@ -138,7 +138,7 @@ impl EventLoop {
         match early {
             Early::Leader(at) => self.to_worker.push_back(Input::LeaderHeard { at, alone: false }),
             Early::Mesh(bytes) => self.take_mesh(&bytes),
-            Early::Told(told) => self.take_told(told),
+            Early::SessionUpdate(told) => self.take_told(told),
         }
     }
 
@@ -224,20 +224,20 @@ impl EventLoop {
         }
     }
 
-    pub(in crate::daemon) fn told(&mut self, number: u64, told: Told) {
+    pub(in crate::daemon) fn told(&mut self, number: u64, told: SessionUpdate) {
         if self.own.is(number) {
-            self.hear(Early::Told(told));
+            self.hear(Early::SessionUpdate(told));
         }
     }
 
-    fn take_told(&mut self, told: Told) {
+    fn take_told(&mut self, told: SessionUpdate) {
         match told {
-            Told::Managers(managers) => {
+            SessionUpdate::Managers(managers) => {
                 if managers.len() <= MANAGERS_MAX && !managers.is_empty() {
                     self.note_managers(managers);
                 }
             }
-            Told::Roots(roots) => {
+            SessionUpdate::Roots(roots) => {
                 let roots: Result<Vec<Root>, _> = roots.into_iter().map(Root::parse).collect();
                 let set = roots.map_err(TrustError::from);
                 if let Err(err) = set.and_then(|roots| self.node.links.trust_roots(roots)) {
@@ -247,10 +247,10 @@ impl EventLoop {
                 self.identify_proxy();
             }
             // A manager takes the keys from its store.
-            Told::GossipKeys(_) if self.node.seat.is_some() => {}
-            Told::GossipKeys(keys) => self.take_gossip_keys(keys),
-            Told::Renew => self.node.links.renew(),
-            Told::States(states) => self.own.states.extend(states),
+            SessionUpdate::GossipKeys(_) if self.node.seat.is_some() => {}
+            SessionUpdate::GossipKeys(keys) => self.take_gossip_keys(keys),
+            SessionUpdate::Renew => self.node.links.renew(),
+            SessionUpdate::States(states) => self.own.states.extend(states),
         }
     }
 

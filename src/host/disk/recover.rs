@@ -8,7 +8,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::replay::{Place, Replay};
+use super::replay::{LogPosition, Replay};
 use super::seal::LogKey;
 use super::segment::{self, Damage, Frames, Header, Previous};
 use super::snapshot::{self, Snapshot};
@@ -316,7 +316,7 @@ impl<D: Disk> Reader<'_, D> {
         &self,
         names: &[String],
         log: &Replay,
-    ) -> Result<(Option<Snapshot>, Vec<Place>, Vec<String>), WalError> {
+    ) -> Result<(Option<Snapshot>, Vec<LogPosition>, Vec<String>), WalError> {
         let mut places: Vec<_> =
             names.iter().filter_map(|name| snapshot::parse_name(name)).collect();
         places.sort_unstable();
@@ -351,7 +351,7 @@ impl<D: Disk> Reader<'_, D> {
         Ok((chosen, whole, wrong))
     }
 
-    fn snapshot(&self, place: Place) -> Result<Snapshot, WalError> {
+    fn snapshot(&self, place: LogPosition) -> Result<Snapshot, WalError> {
         let path = self.dir.join(snapshot::file_name(place));
         let file = self.disk.open(&path).map_err(|e| IoFailed::new("open", &path, e))?;
         let limit = snapshot::SNAPSHOT_BYTES_MAX + 4096;

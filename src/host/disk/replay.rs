@@ -7,20 +7,20 @@
 use crate::model::wire::{Entry, HardState, LogRecord};
 
 /// An entry's index and term.
-pub(super) type Place = (u64, u64);
+pub(super) type LogPosition = (u64, u64);
 
 /// The log's indexes and terms, without entry data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tail {
     /// The position before the first entry.
-    pub(super) floor: Place,
+    pub(super) floor: LogPosition,
     /// The position of the last entry, or `floor`.
-    pub(super) last: Place,
+    pub(super) last: LogPosition,
     /// The floor is the end of a removed segment, whose last entries may since have been
     /// overwritten.
     loose: bool,
     /// For each term in the log its first index, ascending.
-    runs: Vec<Place>,
+    runs: Vec<LogPosition>,
     pub(super) hard_state: HardState,
     /// The index after which recovery truncated the log, until `CutHealed`.
     pub(super) cut: Option<u64>,
@@ -42,7 +42,7 @@ pub(super) struct OutOfOrder;
 
 impl Tail {
     /// An empty log that starts after `floor`.
-    pub(super) fn from_floor(floor: Place) -> Self {
+    pub(super) fn from_floor(floor: LogPosition) -> Self {
         Self { floor, last: floor, ..Self::default() }
     }
 
@@ -59,12 +59,12 @@ impl Tail {
     }
 
     /// Whether the log contains this entry or starts right after it.
-    pub(super) fn holds(&self, place: Place) -> bool {
+    pub(super) fn holds(&self, place: LogPosition) -> bool {
         self.term_at(place.0) == Some(place.1)
     }
 
     /// Discards all entries; the log continues after `place`.
-    pub(super) fn reset(&mut self, place: Place) {
+    pub(super) fn reset(&mut self, place: LogPosition) {
         self.runs.clear();
         self.loose = false;
         (self.floor, self.last) = (place, place);
@@ -130,7 +130,7 @@ pub(super) struct Replay {
 
 impl Replay {
     /// A log whose first segment on disk starts after `floor`.
-    pub(super) fn from_floor(floor: Place) -> Self {
+    pub(super) fn from_floor(floor: LogPosition) -> Self {
         let tail = Tail { loose: true, ..Tail::from_floor(floor) };
         Self { tail, ..Self::default() }
     }
@@ -153,14 +153,14 @@ impl Replay {
     }
 
     /// Whether there is no gap between a snapshot at `place` and this log.
-    pub(super) fn is_reached_from(&self, place: Place) -> bool {
+    pub(super) fn is_reached_from(&self, place: LogPosition) -> bool {
         place.0 > self.tail.floor.0 || place == self.tail.floor
     }
 
     /// Returns the log after a snapshot at `place` ((0, 0) for none). The flag is true if the log
     /// did not contain that position: its entries are then discarded, and the caller must write a
     /// snapshot mark.
-    pub(super) fn finish(mut self, place: Place) -> (Tail, Vec<Entry>, bool) {
+    pub(super) fn finish(mut self, place: LogPosition) -> (Tail, Vec<Entry>, bool) {
         let held = self.tail.holds(place);
         self.tail.loose = false;
         if held {

@@ -10,7 +10,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::replay::{Place, Tail};
+use super::replay::{LogPosition, Tail};
 use super::seal::{self, FileKey, LogKey, Tag};
 use super::segment::{self, Damage, FRAME_BYTES_MAX, Header, Previous};
 use super::snapshot::{self, SNAPSHOT_BYTES_MAX, SNAPSHOTS_KEPT};
@@ -152,7 +152,7 @@ pub struct Wal<D: Disk = HostDisk> {
     /// Records to write at the start of the next segment.
     pub(super) pending: Vec<LogRecord>,
     /// The intact snapshots, newest first.
-    pub(super) snapshots: Vec<Place>,
+    pub(super) snapshots: Vec<LogPosition>,
     /// Files without valid frames, to remove before creating the next segment.
     pub(super) void: Vec<PathBuf>,
     pub(super) poisoned: bool,

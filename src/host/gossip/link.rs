@@ -51,14 +51,14 @@ pub struct Link {
     /// The counter of the next datagram.
     next: u64,
     own: SenderKey,
-    places: BTreeMap<SocketAddr, Place>,
+    places: BTreeMap<SocketAddr, PeerState>,
     senders: BTreeMap<Salt, Sender>,
     parts: Parts,
     greetings: Greetings,
 }
 
 /// Handshake state for one peer address.
-struct Place {
+struct PeerState {
     salt: Option<Salt>,
     greeted: Option<Time>,
     waiting: Option<Vec<u8>>,
@@ -287,14 +287,14 @@ impl Link {
         Some(self.own.seal((kind, key), (self.salt, counter), receiver, text))
     }
 
-    fn place(&mut self, now: Time, at: SocketAddr) -> &mut Place {
+    fn place(&mut self, now: Time, at: SocketAddr) -> &mut PeerState {
         if !self.places.contains_key(&at) && self.places.len() >= PLACES_MAX {
             let oldest = self.places.iter().min_by_key(|(_, place)| place.used);
             if let Some(oldest) = oldest.map(|(at, _)| *at) {
                 self.places.remove(&oldest);
             }
         }
-        let new = Place { salt: None, greeted: None, waiting: None, used: now };
+        let new = PeerState { salt: None, greeted: None, waiting: None, used: now };
         let place = self.places.entry(at).or_insert(new);
         place.used = now;
         place

@@ -99,19 +99,19 @@ pub fn remove(data_root: &Path) {
 
 /// The chosen cgroups, as paths below the hierarchy root.
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
+struct CgroupPaths {
     tasks: String,
     daemon: Option<String>,
 }
 
-fn place(tag: &str, unified: bool, tasks_unit: Option<&str>) -> Place {
+fn place(tag: &str, unified: bool, tasks_unit: Option<&str>) -> CgroupPaths {
     match (unified, tasks_unit) {
-        (true, Some(unit)) => Place { tasks: format!("{unit}/{tag}"), daemon: None },
-        (true, None) => Place {
+        (true, Some(unit)) => CgroupPaths { tasks: format!("{unit}/{tag}"), daemon: None },
+        (true, None) => CgroupPaths {
             tasks: format!("/skep-{tag}/tasks"),
             daemon: Some(format!("/skep-{tag}/daemon")),
         },
-        (false, _) => Place { tasks: format!("/skep-{tag}"), daemon: None },
+        (false, _) => CgroupPaths { tasks: format!("/skep-{tag}"), daemon: None },
     }
 }
 

@@ -29,7 +29,7 @@ pub struct JoinRequest {
 
 /// The credentials and cluster information that a join returns.
 #[derive(Clone)]
-pub struct Papers {
+pub struct JoinCredentials {
     /// The verified node credentials.
     pub credentials: Credentials,
     /// Manager addresses.
@@ -38,7 +38,7 @@ pub struct Papers {
     pub gossip_keys: Vec<[u8; 32]>,
 }
 
-impl std::fmt::Debug for Papers {
+impl std::fmt::Debug for JoinCredentials {
     /// Omits the keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Papers").field("managers", &self.managers).finish_non_exhaustive()
@@ -56,7 +56,7 @@ pub async fn join(
     key: &NodeKey,
     request: JoinRequest,
     now: Wall,
-) -> Result<Papers, DialError> {
+) -> Result<JoinCredentials, DialError> {
     let pki = |source| DialError::Pki { address, source };
     let config = tls::client(Accept::Pinned(token.root), None)
         .map_err(|err| pki(PkiError::Make { what: "a TLS setup", why: err.to_string() }))?;
@@ -86,7 +86,7 @@ pub async fn join(
                 return Err(pki(PkiError::Untrusted));
             }
             let (managers, gossip_keys) = (joined.managers, joined.gossip_keys);
-            Ok(Papers { credentials, managers, gossip_keys })
+            Ok(JoinCredentials { credentials, managers, gossip_keys })
         }
         other => Err(unexpected(address, &other)),
     }

@@ -10,7 +10,7 @@ use nix::sys::socket::SockType;
 
 use super::connection::{Connection, ConnectionError, Watch};
 use super::endpoint::Endpoint;
-use super::seats::{For, Seat, Seats};
+use super::seats::{ConnectionLimits, ConnectionPermit, For};
 use super::{HANDSHAKE_MAX, within};
 use crate::base::chain;
 use crate::base::id::NodeId;
@@ -27,7 +27,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub struct Listener {
     socket: Async<TcpListener>,
     endpoint: Endpoint,
-    seats: Seats,
+    seats: ConnectionLimits,
 }
 
 /// An incoming connection that is not yet authenticated.
@@ -36,7 +36,7 @@ pub struct Incoming {
     socket: Async<TcpStream>,
     address: SocketAddr,
     endpoint: Endpoint,
-    seat: Seat,
+    seat: ConnectionPermit,
 }
 
 /// An authorised call that awaits [`Self::welcome`] or [`Self::refuse`].
@@ -49,14 +49,14 @@ pub struct Accepted {
     pub address: SocketAddr,
     connection: Connection,
     welcome: Welcome,
-    seat: Seat,
+    seat: ConnectionPermit,
 }
 
 /// An established call and its connection permit.
 #[derive(Debug)]
 pub struct Welcomed {
     pub connection: Connection,
-    seat: Seat,
+    seat: ConnectionPermit,
 }
 
 /// Why the handshake of an incoming connection failed.
@@ -94,12 +94,12 @@ impl Listener {
     pub fn bind(address: SocketAddr, endpoint: Endpoint) -> io::Result<Self> {
         let socket = address::open(address, SockType::Stream)?;
         let socket = Async::new(TcpListener::from(socket))?;
-        Ok(Self { socket, endpoint, seats: Seats::default() })
+        Ok(Self { socket, endpoint, seats: ConnectionLimits::default() })
     }
 
     /// The listener's connection limiter.
     #[must_use]
-    pub fn seats(&self) -> Seats {
+    pub fn seats(&self) -> ConnectionLimits {
         self.seats.clone()
     }
 

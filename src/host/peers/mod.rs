@@ -33,11 +33,11 @@ pub use self::connection::{Connection, ConnectionError, Receiver, Sender};
 pub use self::dial::{DialError, Dialled, Expected, answers};
 pub use self::endpoint::{Clocks, Endpoint};
 pub use self::forward::{ForwardError, Forwarder};
-pub use self::join::{JoinRequest, Papers, join, renew};
+pub use self::join::{JoinCredentials, JoinRequest, join, renew};
 pub use self::listen::{Accepted, GreetError, Incoming, Listener, Welcomed};
 pub use self::outbox::{Drain, OUTBOX_BYTES_MAX, OUTBOX_FRAMES_MAX, Outbox};
 pub use self::resolve::{RESOLVE_MAX, ResolveError, resolve};
-pub use self::seats::Seats;
+pub use self::seats::ConnectionLimits;
 
 /// The default manager port.
 pub const PORT: u16 = 2377;

@@ -1,4 +1,4 @@
-//! Connection limits. A `Seat` is a permit, and a `Stranger` is an unauthenticated connection.
+//! Connection limits. A `ConnectionPermit` is a permit, and a `Stranger` is an unauthenticated connection.
 //! There is one small pool for unauthenticated connections and a limit per node.
 //!
 //! Unauthenticated peers cannot lock others out: when their pool is full, a new connection evicts
@@ -33,7 +33,7 @@ pub(super) const OF_USERS_MAX: usize = 384;
 
 /// The connection limiter. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub struct Seats {
+pub struct ConnectionLimits {
     taken: Arc<Mutex<Taken>>,
 }
 
@@ -57,8 +57,8 @@ struct Stranger {
 
 /// A connection permit, released on drop.
 #[derive(Debug)]
-pub(super) struct Seat {
-    seats: Seats,
+pub(super) struct ConnectionPermit {
+    seats: ConnectionLimits,
     holder: Holder,
 }
 
@@ -76,7 +76,7 @@ pub(super) enum For {
     Users,
 }
 
-impl Seats {
+impl ConnectionLimits {
     /// Sets the known node addresses. Connections from them still have to authenticate.
     pub fn expect(&self, nodes: BTreeSet<IpAddr>) {
         self.lock().expected = nodes;
@@ -84,7 +84,7 @@ impl Seats {
 
     /// Returns a permit for an unauthenticated connection. Fails only if all permits are reserved
     /// for nodes.
-    pub(super) fn stranger(&self, address: IpAddr) -> Option<Seat> {
+    pub(super) fn stranger(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let mut taken = self.lock();
         if !taken.has_own_seat(address) && !taken.make_room(address) {
             return None;
@@ -93,7 +93,7 @@ impl Seats {
         let (number, (give_up, told)) = (taken.last, async_channel::bounded(1));
         taken.strangers.insert(number, Stranger { address, give_up });
         drop(taken);
-        Some(Seat { seats: self.clone(), holder: Holder::Stranger(number, told) })
+        Some(ConnectionPermit { seats: self.clone(), holder: Holder::Stranger(number, told) })
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Taken> {
@@ -142,7 +142,7 @@ fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-impl Seat {
+impl ConnectionPermit {
     /// Resolves when the connection is evicted. Never resolves for an authenticated one.
     pub(super) fn given_up(&self) -> impl Future<Output = ()> + use<> {
         let told = match &self.holder {
@@ -177,7 +177,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut taken = self.seats.lock();
         match &self.holder {
@@ -203,32 +203,33 @@ mod tests {
         IpAddr::from([10, 0, 0, last])
     }
 
-    fn has_to_go(seat: &Seat) -> bool {
+    fn has_to_go(seat: &ConnectionPermit) -> bool {
         let is_in = |number| seat.seats.lock().strangers.contains_key(number);
         matches!(&seat.holder, Holder::Stranger(number, _) if !is_in(number))
     }
 
     #[test]
     fn unauthenticated_flood_does_not_evict_other_addresses() {
-        let seats = Seats::default();
+        let seats = ConnectionLimits::default();
         let many = |last| (0..1_000).filter_map(|_| seats.stranger(address(last))).collect();
-        let kept = |held: &Vec<Seat>| held.iter().filter(|seat| !has_to_go(seat)).count();
-        let mut first: Vec<Seat> = many(1);
+        let kept =
+            |held: &Vec<ConnectionPermit>| held.iter().filter(|seat| !has_to_go(seat)).count();
+        let mut first: Vec<ConnectionPermit> = many(1);
         assert_eq!((first.len(), kept(&first)), (1_000, STRANGERS_OF_ADDRESS_MAX));
         assert!(has_to_go(&first[0]) && !has_to_go(&first[999]), "the oldest ones go");
-        let others: [Vec<Seat>; 2] = [many(2), many(3)];
+        let others: [Vec<ConnectionPermit>; 2] = [many(2), many(3)];
         assert_eq!(kept(&first) + kept(&others[0]) + kept(&others[1]), STRANGERS_MAX);
         // A joining host gets a permit and keeps it.
         let joins = seats.stranger(address(4)).unwrap();
-        first.extend::<Vec<Seat>>(many(1));
+        first.extend::<Vec<ConnectionPermit>>(many(1));
         assert!(!has_to_go(&joins));
         assert_eq!(seats.lock().strangers.len(), STRANGERS_MAX);
         // Reserved permits neither evict nor are evicted.
         seats.expect([address(5)].into());
-        let own: Vec<Seat> =
+        let own: Vec<ConnectionPermit> =
             (0..STRANGERS_OF_NODE).filter_map(|_| seats.stranger(address(5))).collect();
         assert_eq!(seats.lock().strangers.len(), STRANGERS_MAX + STRANGERS_OF_NODE);
-        first.extend::<Vec<Seat>>(many(1));
+        first.extend::<Vec<ConnectionPermit>>(many(1));
         assert_eq!((kept(&own), has_to_go(&joins)), (STRANGERS_OF_NODE, false));
         // An authenticated connection leaves the pool and cannot be evicted.
         let known = joins.known(NodeId::new(1), For::Itself).unwrap();
@@ -241,31 +242,31 @@ mod tests {
 
     #[test]
     fn ipv6_addresses_in_one_64_share_a_limit() {
-        let seats = Seats::default();
+        let seats = ConnectionLimits::default();
         let from = |net: u16, host: u16| {
             seats.stranger(IpAddr::from([0xfd00, 0, 0, net, 0, 0, 0, host])).unwrap()
         };
         let other = from(2, 1);
-        let held: Vec<Seat> = (0..1_000).map(|host| from(1, host)).collect();
+        let held: Vec<ConnectionPermit> = (0..1_000).map(|host| from(1, host)).collect();
         let kept = held.iter().filter(|seat| !has_to_go(seat)).count();
         assert_eq!((kept, has_to_go(&other)), (STRANGERS_OF_ADDRESS_MAX, false));
         // A known node in the same /64 is admitted and not evicted.
         seats.expect([IpAddr::from([0xfd00, 0, 0, 1, 0, 0, 0, 0xffff])].into());
         let node = from(1, 0xffff);
-        let more: Vec<Seat> = (0..1_000).map(|host| from(1, host)).collect();
+        let more: Vec<ConnectionPermit> = (0..1_000).map(|host| from(1, host)).collect();
         assert!(!has_to_go(&node) && has_to_go(&more[0]));
     }
 
     #[test]
     fn each_node_has_its_own_limits() {
-        let seats = Seats::default();
+        let seats = ConnectionLimits::default();
         let take = |node, what_for| {
             seats.stranger(address(1)).and_then(|seat| seat.known(NodeId::new(node), what_for))
         };
         let all = |what_for| std::iter::from_fn(move || take(1, what_for)).take(1_000);
-        let users: Vec<Seat> = all(For::Users).collect();
+        let users: Vec<ConnectionPermit> = all(For::Users).collect();
         assert_eq!(users.len(), OF_USERS_MAX);
-        let held: Vec<Seat> = all(For::Itself).collect();
+        let held: Vec<ConnectionPermit> = all(For::Itself).collect();
         assert_eq!(held.len(), OF_NODE_MAX, "its users take none of the node's own");
         assert!(take(2, For::Itself).is_some());
         drop(held);

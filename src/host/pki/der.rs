@@ -32,7 +32,7 @@ pub(super) const POINT_BYTES: usize = 65;
 
 /// The parsed subject and validity of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct CertificateInfo {
     pub(super) subject: Subject,
     pub(super) validity: Validity,
 }
@@ -56,7 +56,7 @@ pub(super) struct RawRequest<'a> {
 }
 
 /// Reads a certificate (RFC 5280 section 4.1).
-pub(super) fn certificate(bytes: &[u8]) -> Option<Told> {
+pub(super) fn certificate(bytes: &[u8]) -> Option<CertificateInfo> {
     let mut outer = Reader(bytes).nested(SEQUENCE)?;
     let mut signed = outer.nested(SEQUENCE)?;
     signed.value(CONTEXT_0)?;
@@ -66,7 +66,7 @@ pub(super) fn certificate(bytes: &[u8]) -> Option<Told> {
     let mut dates = signed.nested(SEQUENCE)?;
     let validity = Validity { not_before: dates.date()?, not_after: dates.date()? };
     let subject = subject(signed.nested(SEQUENCE)?)?;
-    Some(Told { subject, validity })
+    Some(CertificateInfo { subject, validity })
 }
 
 /// Extracts a certificate's public key, a P-256 point.

@@ -12,7 +12,7 @@ use super::orphan::Orphan;
 use super::remove::remove_exec;
 use super::runc::Traces;
 use super::shim_client::{Received, ShimClient};
-use super::{ExitRecord, Found, FoundState, Places, Runtime, RuntimeConfig, has_shim};
+use super::{ExitRecord, Found, FoundState, Runtime, RuntimeConfig, TaskPaths, has_shim};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Exit, Phase, Reply, Request};
 use crate::base::time::Wall;
@@ -31,7 +31,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// A shim whose state is being queried.
 struct Asked {
     task: TaskId,
-    places: Places,
+    places: TaskPaths,
     /// `None` before connecting and after a disconnect.
     client: Option<ShimClient>,
     /// The last reported phase.
@@ -187,7 +187,7 @@ impl Runtime {
 }
 
 /// Whether a shim exists. Assumes that it does if the check fails.
-fn may_have_shim(places: &Places, task: TaskId) -> bool {
+fn may_have_shim(places: &TaskPaths, task: TaskId) -> bool {
     has_shim(places).unwrap_or_else(|err| {
         log::warn!("task {task}: {}", err.full_text());
         true
@@ -208,7 +208,10 @@ fn wait_for_any(asked: &[Asked], left: Duration) -> Result<(), RuntimeError> {
 }
 
 /// Reads the exit record. A corrupt record is logged and treated as lost.
-pub(super) fn read_exit(places: &Places, task: TaskId) -> Result<Option<ExitRecord>, RuntimeError> {
+pub(super) fn read_exit(
+    places: &TaskPaths,
+    task: TaskId,
+) -> Result<Option<ExitRecord>, RuntimeError> {
     let path = places.exit_record();
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
@@ -279,7 +282,7 @@ pub(super) fn forget_other_boot(config: &RuntimeConfig) -> Result<(), RuntimeErr
     }
     if !then.is_empty() {
         for task in task_names(&config.exec_root.join("tasks"))? {
-            remove_exec(&Places::new(config, task))?;
+            remove_exec(&TaskPaths::new(config, task))?;
         }
         // A volume's symlink must not point to an empty mount point.
         for point in
@@ -296,7 +299,7 @@ pub(super) fn forget_other_boot(config: &RuntimeConfig) -> Result<(), RuntimeErr
         unless_absent(std::fs::remove_file(&lease)).doing("remove", &lease)?;
     }
     for task in task_names(&config.data_root.join("tasks"))? {
-        let places = Places::new(config, task);
+        let places = TaskPaths::new(config, task);
         if places.went_down().exists() {
             for file in [places.exit_record(), places.lost(), places.went_down()] {
                 unless_absent(std::fs::remove_file(&file)).doing("remove", &file)?;

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use super::error::{Doing, RuntimeError};
 use super::log_files::{Which, listed, open_one, open_tail};
 use super::started::log_counts;
-use super::{Places, Runtime};
+use super::{Runtime, TaskPaths};
 use crate::base::id::TaskId;
 
 /// The longest entry that is read; the shim writes none as long as this.
@@ -73,7 +73,7 @@ struct Entry {
 /// Reads one log.
 #[derive(Debug)]
 pub struct LogReader {
-    places: Places,
+    places: TaskPaths,
     query: LogQuery,
     /// The file that is read, none before the first one exists.
     current: Option<BufReader<File>>,
@@ -101,7 +101,7 @@ impl Runtime {
 }
 
 impl LogReader {
-    fn open(places: Places, query: LogQuery) -> Result<Self, RuntimeError> {
+    fn open(places: TaskPaths, query: LogQuery) -> Result<Self, RuntimeError> {
         // Watch before opening the files, so that no write in between is missed.
         let notify = if query.follow { watch(&places) } else { None };
         let log = places.log();
@@ -264,7 +264,7 @@ impl LogReader {
 }
 
 /// Watches for log writes and for the exit record. Returns `None` if inotify is unavailable.
-fn watch(places: &Places) -> Option<Inotify> {
+fn watch(places: &TaskPaths) -> Option<Inotify> {
     let notify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
     let log = places.log();
     let written = AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO;
@@ -302,8 +302,8 @@ mod tests {
             Self(path)
         }
 
-        fn places(&self) -> Places {
-            Places { exec: self.0.clone(), data: self.0.clone() }
+        fn places(&self) -> TaskPaths {
+            TaskPaths { exec: self.0.clone(), data: self.0.clone() }
         }
 
         fn write(&self, name: &str, from: u32, to: u32) {

@@ -164,12 +164,12 @@ pub struct Runtime {
 
 /// The directories and files of one task.
 #[derive(Clone, Debug)]
-struct Places {
+struct TaskPaths {
     exec: PathBuf,
     data: PathBuf,
 }
 
-impl Places {
+impl TaskPaths {
     fn new(config: &RuntimeConfig, task: TaskId) -> Self {
         let name = task.to_string();
         Self {
@@ -296,8 +296,8 @@ impl Runtime {
         self.places(task).data
     }
 
-    fn places(&self, task: TaskId) -> Places {
-        Places::new(&self.config, task)
+    fn places(&self, task: TaskId) -> TaskPaths {
+        TaskPaths::new(&self.config, task)
     }
 }
 
@@ -319,7 +319,7 @@ fn try_lock(path: &Path) -> Result<Option<OwnedFd>, RuntimeError> {
 }
 
 /// Whether the task's shim is running or starting.
-fn has_shim(places: &Places) -> Result<bool, RuntimeError> {
+fn has_shim(places: &TaskPaths) -> Result<bool, RuntimeError> {
     if !places.lock().exists() {
         return Ok(false);
     }

@@ -17,7 +17,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use super::cgroup::Cgroups;
 use super::error::{Doing, RuntimeError};
 use super::runc::{self, Traces};
-use super::{Places, Runtime, RuntimeConfig, signals};
+use super::{Runtime, RuntimeConfig, TaskPaths, signals};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{OUTPUT_FIFOS, PID_FILE};
 use crate::base::time::Span;
@@ -36,7 +36,7 @@ const CHECK_EVERY_MS: u16 = 20;
 #[derive(Debug)]
 pub(super) struct Orphan {
     task: TaskId,
-    places: Places,
+    places: TaskPaths,
     cgroup_parent: String,
     /// Its first process.
     pub(super) pid: u32,
@@ -45,7 +45,7 @@ pub(super) struct Orphan {
 impl Orphan {
     /// The task's container, if it was started and still runs.
     pub(super) fn find(config: &RuntimeConfig, task: TaskId) -> Option<Self> {
-        let places = Places::new(config, task);
+        let places = TaskPaths::new(config, task);
         let pid = fs::read_to_string(places.exec.join(PID_FILE)).ok()?.trim().parse().ok()?;
         let traces = runc::traces(&config.exec_root.join("runc"), &task.to_string());
         let orphan = Self { task, places, cgroup_parent: config.cgroup_parent.clone(), pid };
@@ -141,7 +141,7 @@ impl Runtime {
 }
 
 /// The stop signal that the container was prepared with.
-pub(super) fn stop_signal(places: &Places) -> i32 {
+pub(super) fn stop_signal(places: &TaskPaths) -> i32 {
     let name = fs::read_to_string(places.stop_signal()).unwrap_or_default();
     signals::number(&name).unwrap_or(libc::SIGTERM)
 }

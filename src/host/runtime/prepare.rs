@@ -18,7 +18,8 @@ use super::rootdir::RootDir;
 use super::shim_client::ShimClient;
 use super::volume::{self, Volumes};
 use super::{
-    CREATE_LIMIT, Places, Runtime, SHIM_LIMIT, START_LIMIT, caps, has_shim, signals, try_lock, user,
+    CREATE_LIMIT, Runtime, SHIM_LIMIT, START_LIMIT, TaskPaths, caps, has_shim, signals, try_lock,
+    user,
 };
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Phase, Request};
@@ -82,7 +83,7 @@ impl Runtime {
         &self,
         task: TaskId,
         inputs: &ContainerInputs,
-        places: &Places,
+        places: &TaskPaths,
         dir: &RootDir,
         mounts: &mut Vec<BindMount>,
     ) -> Result<(), RuntimeError> {
@@ -140,7 +141,7 @@ impl Runtime {
         &self,
         id: &str,
         inputs: &ContainerInputs,
-        places: &Places,
+        places: &TaskPaths,
     ) -> Result<Vec<OsString>, RuntimeError> {
         let mut args: Vec<OsString> = Vec::new();
         let mut pair = |key: &str, value: OsString| args.extend([OsString::from(key), value]);
@@ -209,7 +210,11 @@ impl Runtime {
         }
     }
 
-    fn spawn_shim(&self, places: &Places, lock: std::os::fd::OwnedFd) -> Result<(), RuntimeError> {
+    fn spawn_shim(
+        &self,
+        places: &TaskPaths,
+        lock: std::os::fd::OwnedFd,
+    ) -> Result<(), RuntimeError> {
         let path = places.shim_args();
         let words = std::fs::read(&path).doing("read", &path)?;
         let words = words.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec()));
@@ -238,7 +243,7 @@ impl Runtime {
     }
 
     /// The connection to a task's shim, which may be just starting. None when there is no shim.
-    pub(super) fn connect(&self, places: &Places) -> Result<Option<ShimClient>, RuntimeError> {
+    pub(super) fn connect(&self, places: &TaskPaths) -> Result<Option<ShimClient>, RuntimeError> {
         let until = Instant::now() + SHIM_LIMIT;
         loop {
             if let Some(client) = ShimClient::connect(&places.exec)? {
@@ -271,7 +276,7 @@ fn volume_names(inputs: &ContainerInputs, task: TaskId) -> Vec<String> {
 /// Writes the generated `/etc` files and mounts each unless the user mounts over it.
 fn etc_files(
     inputs: &ContainerInputs,
-    places: &Places,
+    places: &TaskPaths,
     hostname: &str,
     mounts: &mut Vec<BindMount>,
 ) -> Result<(), RuntimeError> {

@@ -11,7 +11,7 @@ use super::orphan::Orphan;
 use super::overlay::{is_mounted, unmount};
 use super::shim_client::{ShimClient, is_final};
 use super::volume::{self, VolumeUser, is_user};
-use super::{Places, Runtime, SHIM_LIMIT, has_shim};
+use super::{Runtime, SHIM_LIMIT, TaskPaths, has_shim};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::disk::{Disk as _, HostDisk, is_full};
@@ -103,7 +103,7 @@ impl Runtime {
     }
 
     /// Kills the container and asks its shim to exit. Kills an unresponsive shim.
-    fn end_shim(&self, task: TaskId, places: &Places) -> Result<(), RuntimeError> {
+    fn end_shim(&self, task: TaskId, places: &TaskPaths) -> Result<(), RuntimeError> {
         if !has_shim(places)? {
             return Ok(());
         }
@@ -129,7 +129,11 @@ impl Runtime {
     /// Kills a container and its unresponsive shim. The shim's runc processes are killed first, or
     /// they could still create an unowned container. The shim is killed last, because its exit
     /// signals that the container is gone.
-    pub(super) fn end_by_force(&self, task: TaskId, places: &Places) -> Result<(), RuntimeError> {
+    pub(super) fn end_by_force(
+        &self,
+        task: TaskId,
+        places: &TaskPaths,
+    ) -> Result<(), RuntimeError> {
         let (shims, below) = shim_processes(places)?;
         let runc_killed = kill_each(&below, "kill what the shim has started");
         let container_killed = self.cgroups.kill(&task.to_string());
@@ -158,7 +162,7 @@ fn ask_to_end(client: &ShimClient) -> Result<(), RuntimeError> {
 
 /// Finds the shim and the other processes in its session, which excludes the container. Matches the
 /// command line, so it also finds a shim that no longer accepts connections.
-fn shim_processes(places: &Places) -> Result<(Vec<Pid>, Vec<Pid>), RuntimeError> {
+fn shim_processes(places: &TaskPaths) -> Result<(Vec<Pid>, Vec<Pid>), RuntimeError> {
     let words = [b"\0dir\0", places.exec.as_os_str().as_bytes(), b"\0"].concat();
     let (mut shims, mut sessions) = (Vec::new(), Vec::new());
     for entry in std::fs::read_dir("/proc").doing("list", "/proc")?.flatten() {
@@ -188,7 +192,7 @@ fn kill_each(pids: &[Pid], doing: &'static str) -> Result<(), RuntimeError> {
 }
 
 /// Unmounts the task's secrets and root file system, and removes the task's folder below the exec root.
-pub(super) fn remove_exec(places: &Places) -> Result<(), RuntimeError> {
+pub(super) fn remove_exec(places: &TaskPaths) -> Result<(), RuntimeError> {
     unmount(&places.files())?;
     let root = places.root();
     if root.exists() {

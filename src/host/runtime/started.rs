@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::error::{Doing, RuntimeError};
 use super::orphan::{self, Orphan};
 use super::shim_client::{Answer, ShimClient, is_final};
-use super::{Places, Runtime, SHIM_LIMIT, START_LIMIT};
+use super::{Runtime, SHIM_LIMIT, START_LIMIT, TaskPaths};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::failpoint::{Point, hit};
@@ -70,7 +70,7 @@ impl Runtime {
     pub(super) fn or_end<T>(
         &self,
         task: TaskId,
-        places: &Places,
+        places: &TaskPaths,
         answer: Result<T, RuntimeError>,
     ) -> Result<T, RuntimeError> {
         if let Err(err) = &answer {
@@ -165,7 +165,7 @@ impl Runtime {
 }
 
 /// As [`Runtime::log_counts`].
-pub(super) fn log_counts(places: &Places) -> Option<(u64, u64)> {
+pub(super) fn log_counts(places: &TaskPaths) -> Option<(u64, u64)> {
     let client = ShimClient::connect(&places.exec).ok()??;
     client.hello().ok()?;
     let state = client.wait_state(COUNTS_LIMIT, |_| true).ok()??;

@@ -17,7 +17,7 @@ use super::error::{Doing, RuntimeError};
 use super::found::read_exit;
 use super::orphan::Orphan;
 use super::shim_client::{Received, ShimClient};
-use super::{EVENTS_MAX, ExitEvent, ExitRecord, Places, RuntimeConfig, Shared, has_shim};
+use super::{EVENTS_MAX, ExitEvent, ExitRecord, RuntimeConfig, Shared, TaskPaths, has_shim};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Phase, Reply, Request};
 
@@ -228,7 +228,7 @@ impl Watch {
     /// Handles a lost connection. The shim finished, was killed, or dropped the connection, in
     /// which case this reconnects.
     fn gone(&self, task: TaskId) -> Next {
-        let places = Places::new(&self.config, task);
+        let places = TaskPaths::new(&self.config, task);
         match has_shim(&places) {
             Ok(true) => {
                 if let Ok(Some(client)) = ShimClient::connect(&places.exec)

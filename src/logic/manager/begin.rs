@@ -6,7 +6,7 @@ use super::{Leads, Manager};
 use crate::base::id::{NetworkId, RequestId};
 use crate::base::time::{Now, Time};
 use crate::logic::allocator::{self, subnets};
-use crate::model::cluster::{Cluster, ClusterSpec, Founding};
+use crate::model::cluster::{BootstrapOptions, Cluster, ClusterSpec};
 use crate::model::entry::{Change, Precondition};
 use crate::model::network::{GWBRIDGE, Network, Subnet};
 use crate::model::node::{Node, NodeDescription, NodeSpec, Role};
@@ -18,7 +18,7 @@ const TASK_HISTORY_LIMIT: i64 = 5;
 
 impl Manager {
     /// Sets the options for the cluster that [`bootstrap`](Self::bootstrap) creates.
-    pub fn set_founding(&mut self, founding: Founding) {
+    pub fn set_founding(&mut self, founding: BootstrapOptions) {
         self.founding = founding;
     }
 

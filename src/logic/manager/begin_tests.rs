@@ -7,7 +7,7 @@ use crate::logic::manager::io::{Command, CommandError, Config, Input, Output, Re
 use crate::logic::orchestrator::status;
 use crate::logic::raft::io::{Body, Entry, Message, Payload, Recovered, Timing, Write};
 use crate::logic::{codec, fixture};
-use crate::model::cluster::Founding;
+use crate::model::cluster::BootstrapOptions;
 use crate::model::entry::{self, Change};
 use crate::model::node::{Availability, NodeDescription, Role};
 use crate::model::object::Object;
@@ -434,7 +434,7 @@ fn joining_worker_waits_for_planned_entries_to_commit() {
 fn bootstrap_applies_the_requested_options() {
     let mut lab = Lab::of(Manager::new(config(), Recovered::default(), now(Time(0))).unwrap());
     let pools = vec!["10.20.0.0/16".parse().unwrap()];
-    let founding = Founding {
+    let founding = BootstrapOptions {
         rebalance: true,
         availability: Availability::Drain,
         task_history_limit: Some(2),

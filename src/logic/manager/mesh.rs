@@ -1,4 +1,4 @@
-//! Sends service discovery and routing records (`Fact`s) to each node: a full set when it joins,
+//! Sends service discovery and routing records (`MeshRecord`s) to each node: a full set when it joins,
 //! then incremental changes.
 //!
 //! Each node gets the records of the networks it is on. Records are therefore stored once, and a
@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use super::io::Output;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::logic::mesh::{Fact, Facts, Key, Published, Update};
+use crate::logic::mesh::{Facts, Key, MeshRecord, Published, Update};
 use crate::logic::store::{Applied, Effect, Store, Stored};
 use crate::model::network::{Network, Reach};
 use crate::model::object::ObjectId;
@@ -164,14 +164,14 @@ impl Mesh {
     fn look(&mut self, store: &Store, is_down: impl Fn(NodeId) -> bool) -> Vec<Key> {
         let mut changed = Vec::new();
         let facts = &mut self.facts;
-        let mut set = |key: Key, fact: Option<Fact>| {
+        let mut set = |key: Key, fact: Option<MeshRecord>| {
             if facts.set(key, fact) {
                 changed.push(key);
             }
         };
         for id in std::mem::take(&mut self.nodes) {
             let address = store.node(id).and_then(|node| node.address.parse::<IpAddr>().ok());
-            set(Key::Node(id), address.map(|address| Fact::Node { node: id, address }));
+            set(Key::Node(id), address.map(|address| MeshRecord::Node { node: id, address }));
         }
         for id in std::mem::take(&mut self.services) {
             for network in store.networks() {
@@ -203,7 +203,7 @@ fn networks_of(store: &Store, node: NodeId) -> BTreeSet<NetworkId> {
     store.networks().filter(told).map(|network| network.id).collect()
 }
 
-fn of_service(network: &Network, service: &Service) -> Option<Fact> {
+fn of_service(network: &Network, service: &Service) -> Option<MeshRecord> {
     let ports = match network.ingress {
         true => Published::on_every_node(&service.ports),
         false => Vec::new(),
@@ -213,7 +213,7 @@ fn of_service(network: &Network, service: &Service) -> Option<Fact> {
         return None;
     }
     let vip = service.vips.iter().find(|vip| vip.network == network.id);
-    Some(Fact::Service {
+    Some(MeshRecord::Service {
         network: network.id,
         service: service.id,
         name: service.spec.name.to_string(),
@@ -225,7 +225,7 @@ fn of_service(network: &Network, service: &Service) -> Option<Fact> {
 
 /// A task's record on a network. On ingress, only serving tasks have one. Elsewhere, starting and
 /// stopping tasks do too, because peers that they call may look them up.
-fn of_task(network: &Network, task: &Task) -> Option<Fact> {
+fn of_task(network: &Network, task: &Task) -> Option<MeshRecord> {
     let address = task.addresses.iter().find(|address| address.network == network.id)?;
     let state = task.status.state;
     let serves = state == TaskState::Running && task.is_wanted();
@@ -236,7 +236,7 @@ fn of_task(network: &Network, task: &Task) -> Option<Fact> {
             network.reach() != Reach::Apart && state >= TaskState::Assigned && !state.is_terminal()
         }
     };
-    told.then_some(Fact::Task {
+    told.then_some(MeshRecord::Task {
         network: network.id,
         task: task.id,
         service: task.service,

@@ -8,7 +8,7 @@ use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
 use crate::logic::fixture;
-use crate::logic::mesh::{Fact, Facts};
+use crate::logic::mesh::{Facts, MeshRecord};
 use crate::logic::scheduler::Nodes;
 use crate::logic::store::{OWN_REQUEST, Store};
 use crate::model::entry::{Change, Entry};
@@ -191,7 +191,7 @@ fn one_message_per_node_per_entry_and_none_without_changes() {
     // A node's tasks stop serving while it is down.
     let served = |lab: &Lab| {
         let facts = lab.known[&NodeId::new(3)].iter();
-        let serves = |fact: &&Fact| matches!(fact, Fact::Task { serves: true, ports, .. } if !ports.is_empty());
+        let serves = |fact: &&MeshRecord| matches!(fact, MeshRecord::Task { serves: true, ports, .. } if !ports.is_empty());
         facts.filter(serves).count()
     };
     assert_eq!(served(&lab), 50);
@@ -212,7 +212,7 @@ fn node_receives_only_its_own_networks() {
     lab.write(vec![Change::Put(Object::Task(Box::new(task(1, 1, 1, TaskState::Running))))]);
     let tasks = |lab: &Lab, node| {
         let facts = lab.known[&NodeId::new(node)].iter();
-        facts.filter(|fact| matches!(fact, Fact::Task { .. })).count()
+        facts.filter(|fact| matches!(fact, MeshRecord::Task { .. })).count()
     };
     assert_eq!((tasks(&lab, 1), tasks(&lab, 2)), (1, 0));
     lab.write(vec![Change::Put(Object::Task(Box::new(task(2, 1, 2, TaskState::Assigned))))]);

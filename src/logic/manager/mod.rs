@@ -77,7 +77,7 @@ use crate::logic::raft::io::{self as raft, Ticket};
 use crate::logic::scheduler::Nodes;
 use crate::logic::scheduler::rebalance::Moved;
 use crate::logic::store::{Feed, Store};
-use crate::model::cluster::Founding;
+use crate::model::cluster::BootstrapOptions;
 use crate::model::entry::Change;
 use crate::model::node::{NodeDescription, NodeState};
 
@@ -124,7 +124,7 @@ pub struct Manager {
     /// This node's description, if it is bootstrapping the cluster.
     founder: Option<NodeDescription>,
     /// Options for the bootstrap.
-    founding: Founding,
+    founding: BootstrapOptions,
     /// Backoff after the disk rejected a write.
     blocked: Option<Blocked>,
     /// The latest write, if it was urgent.

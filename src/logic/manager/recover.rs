@@ -11,7 +11,7 @@ use crate::logic::codec;
 use crate::logic::raft::Raft;
 use crate::logic::raft::io::{self as raft, Members, Payload, Snapshot, Timing};
 use crate::logic::store::{Feed, SnapshotError, Store};
-use crate::model::cluster::Founding;
+use crate::model::cluster::BootstrapOptions;
 use crate::model::entry::Change;
 use crate::model::object::Object;
 
@@ -103,7 +103,7 @@ impl Manager {
             state_bytes,
             reads: Vec::new(),
             founder: None,
-            founding: Founding::default(),
+            founding: BootstrapOptions::default(),
             blocked: None,
             urgent: None,
             refusal: String::new(),

@@ -35,7 +35,7 @@ const STATUS_PORTS_MAX: usize = 1_024;
 
 /// The uncommitted reports for one task.
 #[derive(Clone, Debug)]
-struct Told {
+struct PendingReport {
     status: Option<TaskStatus>,
     cleaned: bool,
     removed: bool,
@@ -44,7 +44,7 @@ struct Told {
     proposed: bool,
 }
 
-impl Told {
+impl PendingReport {
     /// Whether this holds only a short-lived state before `Running`.
     fn is_early(&self) -> bool {
         let early = |status: &TaskStatus| status.state < TaskState::Running;
@@ -75,7 +75,7 @@ impl Told {
 /// All uncommitted reports.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reports {
-    told: BTreeMap<TaskId, Told>,
+    told: BTreeMap<TaskId, PendingReport>,
 }
 
 impl Reports {
@@ -193,10 +193,17 @@ impl Manager {
         }
     }
 
-    fn tell(&mut self, now: Now, node: NodeId, id: TaskId, wait: Span) -> Option<&mut Told> {
+    fn tell(
+        &mut self,
+        now: Now,
+        node: NodeId,
+        id: TaskId,
+        wait: Span,
+    ) -> Option<&mut PendingReport> {
         self.lead.planned.task(id).filter(|task| task.node == Some(node))?;
         let due = now.mono + wait;
-        let new = Told { status: None, cleaned: false, removed: false, due, proposed: false };
+        let new =
+            PendingReport { status: None, cleaned: false, removed: false, due, proposed: false };
         let told = self.lead.reports.told.entry(id).or_insert(new);
         told.due = told.due.min(due);
         told.proposed = false;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::{Fact, Facts, Links, Published};
+use super::{Facts, Links, MeshRecord, Published};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::hop;
 use crate::model::route::{
@@ -163,7 +163,7 @@ impl Draft {
     /// Adds the addresses of the other nodes.
     fn peers(&mut self, own: NodeId, facts: &Facts) {
         for fact in facts.nodes() {
-            if let Fact::Node { node, address } = fact
+            if let MeshRecord::Node { node, address } = fact
                 && *node != own
             {
                 let address = SocketAddr::new(*address, hop::PORT);
@@ -178,7 +178,7 @@ impl Draft {
         let mut all = Ports { links, listeners, owners };
         // The service's source setting wins over that of its older tasks.
         for fact in facts.iter() {
-            if let Fact::Service { service, ports, .. } = fact {
+            if let MeshRecord::Service { service, ports, .. } = fact {
                 ports.iter().for_each(|port| all.own(*service, port));
             }
         }
@@ -195,7 +195,7 @@ impl Draft {
             }
         }
         for fact in facts.iter() {
-            if let Fact::Task { task, service, node, address, ports, .. } = fact
+            if let MeshRecord::Task { task, service, node, address, ports, .. } = fact
                 && *node != own
             {
                 for port in ports {
@@ -219,7 +219,7 @@ impl Draft {
         let mut services: BTreeMap<(NetworkId, ServiceId), Service> = BTreeMap::new();
         let mut names = Names::default();
         for fact in facts.iter() {
-            if let Fact::Service { network, service, name, aliases, vip, ports } = fact
+            if let MeshRecord::Service { network, service, name, aliases, vip, ports } = fact
                 && ports.is_empty()
             {
                 let (name, aliases) = (name.clone(), aliases.clone());
@@ -237,9 +237,9 @@ impl Draft {
                     Service { name: task.service_name.to_string(), aliases, ..Service::default() }
                 });
                 let place =
-                    Place { network: *network, address: *address, task: *known, node: None };
+                    TaskAddress { network: *network, address: *address, task: *known, node: None };
                 self.task(&place, *serves, service);
-                names.container(&Place { task: task.id, ..place }, service, task.slot, own);
+                names.container(&TaskAddress { task: task.id, ..place }, service, task.slot, own);
                 if !outside {
                     names.add(*network, SHUT, &[*address]);
                 }
@@ -250,13 +250,14 @@ impl Draft {
             }
         }
         for fact in facts.iter() {
-            if let Fact::Task { network, task, service, slot, node, address, serves, ports } = fact
+            if let MeshRecord::Task { network, task, service, slot, node, address, serves, ports } =
+                fact
                 && ports.is_empty()
                 && *node != own
             {
                 let service = services.entry((*network, *service)).or_default();
                 let (network, address, task) = (*network, *address, *task);
-                let place = Place { network, address, task, node: Some(*node) };
+                let place = TaskAddress { network, address, task, node: Some(*node) };
                 self.task(&place, *serves, service);
                 names.container(&place, service, *slot, *node);
             }
@@ -277,8 +278,8 @@ impl Draft {
         }
     }
 
-    fn task(&mut self, place: &Place, serves: bool, service: &mut Service) {
-        let Place { network, address, task, node } = *place;
+    fn task(&mut self, place: &TaskAddress, serves: bool, service: &mut Service) {
+        let TaskAddress { network, address, task, node } = *place;
         self.route(OverlayRoute::Task { address, network, task, node });
         if serves {
             let addr = SocketAddr::new(IpAddr::V4(address), 0);
@@ -288,7 +289,7 @@ impl Draft {
 }
 
 /// A task's location on a network.
-struct Place {
+struct TaskAddress {
     network: NetworkId,
     address: Ipv4Addr,
     task: TaskId,
@@ -308,8 +309,8 @@ impl Names {
 
     /// Adds Docker's container name (service, slot or node, task) and the short id, which is the
     /// default hostname.
-    fn container(&mut self, place: &Place, service: &Service, slot: u64, node: NodeId) {
-        let Place { network, address, task, .. } = place;
+    fn container(&mut self, place: &TaskAddress, service: &Service, slot: u64, node: NodeId) {
+        let TaskAddress { network, address, task, .. } = place;
         if service.name.is_empty() {
             return;
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use expect_test::{Expect, expect, expect_file};
 
-use super::{Fact, Facts, Links, Local, Published, Update, table};
+use super::{Facts, Links, Local, MeshRecord, Published, Update, table};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::logic::manager::wire;
@@ -25,13 +25,13 @@ fn port(published: u16) -> Published {
     Published::new(&fixture::port(published, PublishMode::Ingress), published)
 }
 
-fn node(id: u128) -> Fact {
+fn node(id: u128) -> MeshRecord {
     let last = u8::try_from(id).unwrap();
-    Fact::Node { node: NodeId::new(id), address: [192, 168, 0, last].into() }
+    MeshRecord::Node { node: NodeId::new(id), address: [192, 168, 0, last].into() }
 }
 
-fn service(network: NetworkId, id: u128, name: &str, vip: u8, ports: &[u16]) -> Fact {
-    Fact::Service {
+fn service(network: NetworkId, id: u128, name: &str, vip: u8, ports: &[u16]) -> MeshRecord {
+    MeshRecord::Service {
         network,
         service: ServiceId::new(id),
         name: name.to_owned(),
@@ -42,9 +42,9 @@ fn service(network: NetworkId, id: u128, name: &str, vip: u8, ports: &[u16]) -> 
 }
 
 /// Task `id` of service 1 on a node, at 10.0.NETWORK.ID.
-fn task(network: NetworkId, id: u8, on: u128, serves: bool, ports: &[u16]) -> Fact {
+fn task(network: NetworkId, id: u8, on: u128, serves: bool, ports: &[u16]) -> MeshRecord {
     let third = if network == INGRESS { 0 } else { 1 };
-    Fact::Task {
+    MeshRecord::Task {
         network,
         task: TaskId::new(u128::from(id)),
         service: ServiceId::new(1),
@@ -74,7 +74,7 @@ fn local(id: u8, serves: bool, ports: &[u16], attached: bool) -> Local {
     }
 }
 
-fn facts(put: Vec<Fact>) -> Facts {
+fn facts(put: Vec<MeshRecord>) -> Facts {
     let mut facts = Facts::default();
     facts.take(Update { complete: true, put, ..Update::default() });
     facts
@@ -113,7 +113,7 @@ fn shown(table: &RouteTable) -> String {
     text
 }
 
-fn check(locals: &[Local], put: Vec<Fact>, expect: &Expect) {
+fn check(locals: &[Local], put: Vec<MeshRecord>, expect: &Expect) {
     let (table, left_out) = table(OWN, &links(), locals, &facts(put));
     assert_eq!(left_out, None);
     expect.assert_eq(&shown(&table));
@@ -153,7 +153,7 @@ fn a_port_of_an_interface_is_held_on_its_addresses_alone() {
         ..port(published)
     };
     let mut web = service(INGRESS, 1, "web", 0, &[]);
-    if let Fact::Service { ports, .. } = &mut web {
+    if let MeshRecord::Service { ports, .. } = &mut web {
         *ports = vec![on("eth1", 80), on("eth2", 81)];
     }
     check(
@@ -174,7 +174,7 @@ fn a_port_on_another_nodes_address_is_not_held_here() {
         Published::new(&port, published)
     };
     let mut web = service(INGRESS, 1, "web", 0, &[]);
-    if let Fact::Service { ports, .. } = &mut web {
+    if let MeshRecord::Service { ports, .. } = &mut web {
         *ports = vec![
             on([192, 168, 1, 5], PublishMode::Ingress, 80),
             on([192, 168, 1, 9], PublishMode::Ingress, 81),
@@ -231,7 +231,7 @@ fn old_tasks_serve_the_current_listen_address() {
         (None, narrow, expect![["80/tcp: 10.0.0.5:80 10.0.0.6:80\n"]]),
     ] {
         let mut web = service(INGRESS, 1, "web", 0, &[]);
-        if let Fact::Service { ports, .. } = &mut web {
+        if let MeshRecord::Service { ports, .. } = &mut web {
             *ports = vec![on(now)];
         }
         let tasks = [(5, before), (6, now)].map(|(id, ip)| {
@@ -293,7 +293,7 @@ fn aliases_cannot_override_resolver_settings() {
     let servers = vec![[192, 0, 2, 8].into(), [192, 0, 2, 7].into()];
     let own = Local { servers, ..local(5, true, &[], true) };
     let mut other = service(NET, 9, "other", 0, &[]);
-    if let Fact::Service { aliases, .. } = &mut other {
+    if let MeshRecord::Service { aliases, .. } = &mut other {
         *aliases = vec!["..10.0.1.5".to_owned(), ".".to_owned()];
     }
     let (table, _) = table(OWN, &links(), &[own], &facts(vec![other]));
@@ -305,7 +305,7 @@ fn aliases_cannot_override_resolver_settings() {
 #[test]
 fn overlay_routes_and_names() {
     let others = [task(NET, 3, 2, true, &[]), task(NET, 4, 2, false, &[])];
-    let put: Vec<Fact> =
+    let put: Vec<MeshRecord> =
         [node(2), service(NET, 1, "Web", 99, &[])].into_iter().chain(others).collect();
     check(
         &[local(5, true, &[], true), local(6, false, &[], true), local(7, false, &[], false)],
@@ -364,7 +364,7 @@ fn overlay_routes_and_names() {
 #[test]
 fn own_tasks_are_never_left_out_for_others() {
     let many = u128::try_from(BACKENDS_MAX).unwrap() + 5;
-    let put = (100..100 + many).map(|id| Fact::Task {
+    let put = (100..100 + many).map(|id| MeshRecord::Task {
         network: INGRESS,
         task: TaskId::new(id),
         service: ServiceId::new(1),
@@ -384,7 +384,7 @@ fn own_tasks_are_never_left_out_for_others() {
 
 #[test]
 fn peer_routes_survive_table_overflow() {
-    let many = (0..=u32::try_from(OVERLAY_MAX).unwrap()).map(|n| Fact::Task {
+    let many = (0..=u32::try_from(OVERLAY_MAX).unwrap()).map(|n| MeshRecord::Task {
         network: NET,
         task: TaskId::new(u128::from(n)),
         service: ServiceId::new(1),

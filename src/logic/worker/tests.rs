@@ -42,7 +42,7 @@ use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
 use crate::logic::manager::io::{Adopted, Assignments, Fence, Report};
-use crate::logic::mesh::{Fact, Key, Published, Update};
+use crate::logic::mesh::{Key, MeshRecord, Published, Update};
 use crate::model::network::Network;
 use crate::model::node::NodeDescription;
 use crate::model::route::{ListenKey, RouteTable};
@@ -345,7 +345,7 @@ impl Lab {
         let port = fixture::port(port.parse().unwrap(), PublishMode::Ingress);
         let ports = vec![Published::new(&port, port.published)];
         let task = task(u8::try_from(id.0.0).unwrap());
-        let fact = Fact::Task {
+        let fact = MeshRecord::Task {
             network: NETWORK,
             task: task.id,
             service: task.service,

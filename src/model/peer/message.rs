@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    AskedExec, AskedLogs, ExecWord, Hello, Join, Joined, Present, Refusal, Renewed, TaskLine, Told,
-    Welcome,
+    AskedExec, AskedLogs, ExecWord, Hello, Join, Joined, Present, Refusal, Renewed, SessionUpdate,
+    TaskLine, Welcome,
 };
 use crate::base::id::TaskId;
 use crate::model::wire::{self, Frame, Kind, WireError};
@@ -59,7 +59,7 @@ pub enum Message {
     /// removed.
     GoingDown,
     /// Any other session update.
-    Told(Told),
+    SessionUpdate(SessionUpdate),
     /// The response, if any, is a `Pong` with the same number.
     Ping(u64),
     /// The response to a `Ping`.
@@ -142,7 +142,7 @@ impl Message {
             Self::Report(_) => Kind::PEER_REPORT,
             Self::Ending => Kind::PEER_ENDING,
             Self::GoingDown => Kind::PEER_GOING_DOWN,
-            Self::Told(_) => Kind::PEER_TOLD,
+            Self::SessionUpdate(_) => Kind::PEER_TOLD,
             Self::Ping(_) => Kind::PEER_PING,
             Self::Pong(_) => Kind::PEER_PONG,
             Self::Forward(_) => Kind::PEER_FORWARD,
@@ -173,7 +173,7 @@ impl Message {
             Self::Join(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Joined(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Renewed(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Told(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::SessionUpdate(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Present(it) => wire::encode_for(level, kind, FIRST, it, max, out),
             Self::Ending | Self::GoingDown | Self::LogsOver => {
                 wire::encode_for(level, kind, FIRST, &(), max, out)
@@ -220,7 +220,7 @@ impl Message {
             Kind::PEER_REPORT => raw().map(Self::Report),
             Kind::PEER_ENDING => frame.decode(kind, FIRST).map(|()| Self::Ending),
             Kind::PEER_GOING_DOWN => frame.decode(kind, FIRST).map(|()| Self::GoingDown),
-            Kind::PEER_TOLD => frame.decode(kind, FIRST).map(Self::Told),
+            Kind::PEER_TOLD => frame.decode(kind, FIRST).map(Self::SessionUpdate),
             Kind::PEER_PING => frame.decode(kind, FIRST).map(Self::Ping),
             Kind::PEER_PONG => frame.decode(kind, FIRST).map(Self::Pong),
             Kind::PEER_FORWARD => raw().map(Self::Forward),

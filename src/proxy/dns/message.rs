@@ -42,7 +42,7 @@ const OTHER_EDNS: u16 = 16;
 
 /// A parsed client message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Heard<'a> {
+pub(super) enum Received<'a> {
     Query(Query<'a>),
     /// An invalid or unsupported query, with the error response.
     Refused(Vec<u8>),
@@ -76,15 +76,17 @@ pub(super) enum Answer {
 }
 
 /// Parses a client's message.
-pub(super) fn read(packet: &[u8]) -> Heard<'_> {
-    let (Some(id), Some(flags)) = (word(packet, 0), word(packet, 2)) else { return Heard::Noise };
+pub(super) fn read(packet: &[u8]) -> Received<'_> {
+    let (Some(id), Some(flags)) = (word(packet, 0), word(packet, 2)) else {
+        return Received::Noise;
+    };
     if packet.len() < HEAD_BYTES || flags & IS_ANSWER != 0 {
-        return Heard::Noise;
+        return Received::Noise;
     }
     let refused = |code| {
         let question: &[u8] = &[];
         let query = Query { id, flags, name: String::new(), kind: 0, question, room: None };
-        Heard::Refused(query.answer(&Answer::Failed(code), 0, PLAIN_BYTES_MAX))
+        Received::Refused(query.answer(&Answer::Failed(code), 0, PLAIN_BYTES_MAX))
     };
     if flags & OPERATION != 0 {
         return refused(NOT_IMPLEMENTED);
@@ -112,13 +114,13 @@ pub(super) fn read(packet: &[u8]) -> Heard<'_> {
                 query.room = Some(usize::from(class).max(PLAIN_BYTES_MAX));
                 if ttl >> 16 & 0xff != 0 {
                     let other = query.answer(&Answer::Failed(OTHER_EDNS), 0, PLAIN_BYTES_MAX);
-                    return Heard::Refused(other);
+                    return Received::Refused(other);
                 }
             }
             Some(_) => {}
         }
     }
-    Heard::Query(query)
+    Received::Query(query)
 }
 
 impl Query<'_> {

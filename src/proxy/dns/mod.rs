@@ -24,7 +24,7 @@ use nix::sys::epoll::{EpollEvent, EpollFlags};
 use nix::sys::socket::{MsgFlags, recv, send};
 
 use self::cache::{Asked, Cache};
-use self::message::{Answer, Heard, Query};
+use self::message::{Answer, Query, Received};
 use self::servers::Servers;
 use self::upstream::Ask;
 pub(super) use self::view::{Locals, network_of};
@@ -147,9 +147,9 @@ impl Engine {
             return;
         }
         let query = match message::read(packet) {
-            Heard::Noise => return,
-            Heard::Refused(answer) => return self.dns_reply(asker, &answer),
-            Heard::Query(query) => query,
+            Received::Noise => return,
+            Received::Refused(answer) => return self.dns_reply(asker, &answer),
+            Received::Query(query) => query,
         };
         match self.locals.look_up(&self.table, from, &query.name, query.kind) {
             // Like Docker, fail on internal networks: a forwarded query could leak data.

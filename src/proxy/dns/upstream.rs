@@ -12,7 +12,7 @@ use nix::sys::epoll::{EpollEvent, EpollFlags};
 use nix::sys::socket::{MsgFlags, recv, send};
 
 use super::cache::Asked;
-use super::message::{self, Answer, Heard, Query};
+use super::message::{self, Answer, Query, Received};
 use super::{Asker, LENGTH_BYTES, network_of, room, whole_message};
 use crate::host::os::entropy;
 use crate::proxy::engine::Engine;
@@ -204,7 +204,7 @@ impl Engine {
                     reply[..2].copy_from_slice(&id.to_be_bytes());
                     self.dns_reply(asker, &reply);
                 }
-                (None, Heard::Query(asked)) => {
+                (None, Received::Query(asked)) => {
                     let failed = asked.answer(&Answer::Failed(message::FAILED), 0, asked.room());
                     self.dns_reply(asker, &failed);
                 }

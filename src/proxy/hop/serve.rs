@@ -11,7 +11,7 @@ use super::link::Stage;
 use crate::model::hop::{Open, Reason, Signal, Through};
 use crate::model::route::{ListenKey, OverlayKey, OverlayRoute};
 use crate::model::service::{Protocol, PublishMode};
-use crate::proxy::balance::{Picked, Place};
+use crate::proxy::balance::{BackendSlot, Picked};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
 use crate::proxy::target::Target;
@@ -103,7 +103,7 @@ impl Engine {
                     {
                         let target = Target::Address { network, address, port };
                         let addr = SocketAddr::from((address, port));
-                        let place = Place(0);
+                        let place = BackendSlot(0);
                         Ok((target, Picked { place, task: *task, addr, node: None, last: true }))
                     }
                     _ => Err(Reason::NoTask),

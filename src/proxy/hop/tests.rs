@@ -26,7 +26,7 @@ use crate::model::hop::{Signal, data_head};
 use crate::model::node::Role;
 use crate::model::route::{Backend, OverlayRoute, RouteTable};
 use crate::model::validity::{CERTIFICATE_LIFE, Validity};
-use crate::proxy::balance::{Picked, Place};
+use crate::proxy::balance::{BackendSlot, Picked};
 use crate::proxy::engine::{Engine, Limits};
 use crate::proxy::flow::Flow;
 use crate::proxy::pump::{Half, Step};
@@ -227,12 +227,17 @@ fn first_stream_after_an_idle_period_is_kept() {
     let (client, _user) = socket::pair().unwrap();
     let (network, address) = (NetworkId::new(1), Ipv4Addr::new(10, 0, 1, 2));
     let mut flow = Flow::new(Target::Address { network, address, port: 80 }, Some(client));
-    flow.place = Some(Place(0));
+    flow.place = Some(BackendSlot(0));
     let flow = engine.flows.insert(flow);
     engine.now = 2 * SILENCE_US;
     let addr = (address, 80).into();
-    let picked =
-        Picked { place: Place(0), task: TaskId::new(1), addr, node: Some(NODES[1]), last: true };
+    let picked = Picked {
+        place: BackendSlot(0),
+        task: TaskId::new(1),
+        addr,
+        node: Some(NODES[1]),
+        last: true,
+    };
     assert!(engine.call(flow, &picked, NODES[1]));
     engine.now += WATCH_US;
     engine.watch_peers();

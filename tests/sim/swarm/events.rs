@@ -4,7 +4,7 @@ use skep::base::id::{NodeId, RequestId};
 use skep::base::time::{Span, Time, Wall};
 use skep::logic::manager::io as mio;
 use skep::logic::raft::io::Members;
-use skep::model::cluster::Founding;
+use skep::model::cluster::BootstrapOptions;
 
 use super::client::JOIN_REQUESTS;
 use super::{Event, HEALED, What, World};
@@ -168,7 +168,7 @@ impl World {
             let mut out = Vec::new();
             if let Some(manager) = &mut it.manager {
                 let rebalance = self.also.moves;
-                manager.set_founding(Founding { rebalance, ..Founding::default() });
+                manager.set_founding(BootstrapOptions { rebalance, ..BootstrapOptions::default() });
                 manager.step(both, mio::Input::Tick, &mut out);
                 manager.bootstrap(both, description, &mut out);
             }

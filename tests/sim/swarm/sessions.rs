@@ -7,7 +7,7 @@ use skep::logic::manager::io as mio;
 use skep::logic::membership::{Membership, PING, SILENCE};
 use skep::logic::worker::io as wio;
 use skep::model::node::Role;
-use skep::model::peer::Parting;
+use skep::model::peer::CloseReason;
 
 use super::session::{AGAIN, Session, Word};
 use super::{Event, World};
@@ -330,7 +330,7 @@ impl World {
             let session = self.machines[machine].session.as_ref();
             if session.is_none_or(|it| it.manager != manager || !self.is_led(it)) {
                 let node = self.machines[machine].id;
-                self.machines[manager].membership.end(node, Parting::Silent);
+                self.machines[manager].membership.end(node, CloseReason::Silent);
             }
         }
         let judged = self.machines[manager].membership.judge(now);

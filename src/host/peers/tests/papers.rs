@@ -58,7 +58,7 @@ fn try_join(
     cluster: &Cluster,
     node: &Node,
     token: &JoinToken,
-) -> (Result<Message, GreetError>, Result<Papers, DialError>) {
+) -> (Result<Message, GreetError>, Result<JoinCredentials, DialError>) {
     let (listener, address) = node.listen();
     let key = NodeKey::generate().unwrap();
     both(serve(cluster, &listener, WORKER), async {

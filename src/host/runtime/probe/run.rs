@@ -70,8 +70,8 @@ fn follow<T>(
     turn: T,
 ) -> io::Result<Run> {
     let end = process::pidfd(child.id()).ok();
-    let mut out = Heard::new(child.stdout.take())?;
-    let mut err = Heard::new(child.stderr.take())?;
+    let mut out = CapturedOutput::new(child.stdout.take())?;
+    let mut err = CapturedOutput::new(child.stderr.take())?;
     let mut turn = Some(turn);
     let mut until = Instant::now() + limits.start;
     loop {
@@ -104,13 +104,13 @@ fn follow<T>(
 }
 
 /// Captured output of one stream.
-struct Heard {
+struct CapturedOutput {
     /// `None` after EOF.
     pipe: Option<File>,
     bytes: Vec<u8>,
 }
 
-impl Heard {
+impl CapturedOutput {
     fn new(pipe: Option<impl Into<OwnedFd>>) -> io::Result<Self> {
         let pipe = pipe.map(|pipe| File::from(pipe.into()));
         if let Some(pipe) = &pipe {

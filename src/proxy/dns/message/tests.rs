@@ -28,14 +28,14 @@ fn edns(room: u16, version: u8) -> Vec<u8> {
 
 fn must(packet: &[u8]) -> Query<'_> {
     match read(packet) {
-        Heard::Query(query) => query,
+        Received::Query(query) => query,
         other => panic!("{other:?}"),
     }
 }
 
 /// The error response's code, including the EDNS extended bits.
 fn refusal(packet: &[u8]) -> Option<u16> {
-    let Heard::Refused(answer) = read(packet) else { return None };
+    let Received::Refused(answer) = read(packet) else { return None };
     assert_eq!(word(&answer, 0), word(packet, 0));
     let more = records(&answer).flatten().find(|record| record.kind == OPT);
     Some(outcome(&answer) | more.map_or(0, |opt| u16::try_from(opt.ttl >> 24).unwrap() << 4))
@@ -139,14 +139,14 @@ proptest! {
         packet.extend(&body);
         for mut packet in [packet, plain] {
             match read(&packet) {
-                Heard::Query(query) => {
+                Received::Query(query) => {
                     let all = Answer::Addresses(vec![[10, 0, 0, 1].into(); 100]);
                     let answer = query.answer(&all, 1, query.room());
                     prop_assert!(answer.len() <= query.room());
                     prop_assert!(is_reply(&answer, query.id, &packet[2..]));
                 }
-                Heard::Refused(answer) => prop_assert!(answer.len() <= PLAIN_BYTES_MAX),
-                Heard::Noise => {}
+                Received::Refused(answer) => prop_assert!(answer.len() <= PLAIN_BYTES_MAX),
+                Received::Noise => {}
             }
             let asked = packet.clone();
             is_reply(&packet, id, &asked[asked.len().min(2)..]);

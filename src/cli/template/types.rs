@@ -7,10 +7,10 @@ use crate::base::base64;
 use crate::base::duration::format_duration;
 
 /// The type name of a table row.
-pub(super) const LINE: &str = "Line";
+pub(in crate::cli) const LINE: &str = "Line";
 
 /// The type name of a table heading.
-pub(super) const HEADING: &str = "Heading";
+pub(in crate::cli) const HEADING: &str = "Heading";
 
 /// The fields of each struct. A field without a type is a string. For `Info`, `SystemVersion` and
 /// images, only fields that may be omitted or need a type are listed. `@` marks an embedded struct,
@@ -136,12 +136,12 @@ ImageMetadata LastTagTime:time";
 
 /// A JSON value with its Go type.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Typed {
-    pub(super) value: Value,
+pub(in crate::cli) struct Typed {
+    pub(in crate::cli) value: Value,
     /// `text`, `number`, `truth` (bool), `time`, `span` (duration), `bytes` or a struct name,
     /// prefixed with `*` for a pointer, `[]` for a slice or `{}` for a map. Empty if the type is
     /// unknown.
-    pub(super) kind: &'static str,
+    pub(in crate::cli) kind: &'static str,
 }
 
 impl From<Value> for Typed {
@@ -153,7 +153,7 @@ impl From<Value> for Typed {
 impl Typed {
     /// Looks up a struct field or map entry. Returns `None` if it is missing from a map or from a
     /// value of unknown type.
-    pub(super) fn field(&self, name: &str) -> Result<Option<Self>, String> {
+    pub(in crate::cli) fn field(&self, name: &str) -> Result<Option<Self>, String> {
         if self.value.is_null() && self.kind.starts_with('*') {
             return Err(format!("nil pointer evaluating {}.{name}", self.kind));
         }
@@ -176,14 +176,14 @@ impl Typed {
     }
 
     /// The type of a field, map entry or list element.
-    pub(super) fn kind_of(&self, name: &str) -> &'static str {
+    pub(in crate::cli) fn kind_of(&self, name: &str) -> &'static str {
         let kind = self.kind.trim_start_matches('*');
         let item = kind.strip_prefix("[]").or_else(|| kind.strip_prefix("{}"));
         item.or_else(|| field_of(kind, name)).unwrap_or_default()
     }
 
     /// The keys and values of a list or map, or `None` for other types.
-    pub(super) fn items(&self) -> Option<Vec<(Self, Self)>> {
+    pub(in crate::cli) fn items(&self) -> Option<Vec<(Self, Self)>> {
         let item = |key: Value, name: &str, value: &Value| {
             (Self::from(key), Self { value: value.clone(), kind: self.kind_of(name) })
         };
@@ -201,7 +201,7 @@ impl Typed {
     }
 
     /// Go's truthiness: not nil, zero or empty. Structs and non-nil pointers are always true.
-    pub(super) fn truth(&self) -> bool {
+    pub(in crate::cli) fn truth(&self) -> bool {
         match &self.value {
             Value::Null => false,
             _ if self.kind.starts_with('*') || self.kind == "time" => true,
@@ -216,7 +216,7 @@ impl Typed {
     }
 
     /// Formats the value like Go's `%v`.
-    pub(super) fn shown(&self) -> String {
+    pub(in crate::cli) fn shown(&self) -> String {
         match (&self.value, self.kind.trim_start_matches('*')) {
             (Value::Null, kind) if kind.starts_with("[]") => "[]".to_owned(),
             (Value::Null, kind) if kind.starts_with("{}") => "map[]".to_owned(),
@@ -259,7 +259,7 @@ fn as_in_go<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 /// The zero value for a field that the JSON omits.
-pub(super) fn left_out(kind: &str) -> Value {
+pub(in crate::cli) fn left_out(kind: &str) -> Value {
     match kind {
         "" | "text" | "bytes" => "".into(),
         "number" | "span" => Value::from(0),

@@ -4,17 +4,17 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-use super::template_types::{Typed, left_out};
+use super::types::{Typed, left_out};
 
 /// Upper limit for the width in `printf` and `pad`, and for the precision in `printf`.
 const COLUMNS_MAX: usize = 1_000;
 
 /// Whether the function leaves a table's column heading unchanged.
-pub(super) fn keeps_headings(name: &str) -> bool {
+pub(in crate::cli) fn keeps_headings(name: &str) -> bool {
     ["json", "join", "split", "lower", "upper", "title", "truncate", "slice"].contains(&name)
 }
 
-pub(super) fn call(name: &str, values: &[Typed]) -> Result<Typed, String> {
+pub(in crate::cli) fn call(name: &str, values: &[Typed]) -> Result<Typed, String> {
     let text = |text: String| Ok(Typed::from(Value::from(text)));
     let truth = |truth: bool| Ok(Typed::from(Value::from(truth)));
     match (name, values) {
@@ -151,7 +151,7 @@ fn padded(text: &str, width: &str, is_number: bool) -> String {
 }
 
 /// Evaluates `.Label "x"`: the label's value in a row, or the last part of its name in the heading.
-pub(super) fn label(labels: &Value, name: &str) -> Value {
+pub(in crate::cli) fn label(labels: &Value, name: &str) -> Value {
     match labels {
         Value::Object(labels) => labels.get(name).cloned().unwrap_or_else(|| "".into()),
         _ => name.rsplit('.').next().unwrap_or(name).replace(['-', '_'], " ").into(),

@@ -1,12 +1,12 @@
 //! Evaluates a parsed `--format` template.
 
-use super::template::{Node, Pipe, TemplateError, Term};
-use super::template_functions::{call, keeps_headings, label};
-use super::template_types::{HEADING, LINE, Typed};
+use super::functions::{call, keeps_headings, label};
+use super::types::{HEADING, LINE, Typed};
+use super::{Node, Pipe, TemplateError, Term};
 use crate::base::escape;
 
 /// The evaluation state.
-pub(super) struct Scope {
+pub(in crate::cli) struct Scope {
     /// Variables in order of declaration. The first is `$`, the root value.
     variables: Vec<(String, Typed)>,
     is_heading: bool,
@@ -15,14 +15,14 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    pub(super) fn new(whole: &Typed, escapes: bool) -> Self {
+    pub(in crate::cli) fn new(whole: &Typed, escapes: bool) -> Self {
         let variables = vec![("$".to_owned(), whole.clone())];
         Self { variables, is_heading: whole.kind == HEADING, escapes }
     }
 
     /// Evaluates a block with `.` bound to `dot`. Variables declared in it go out of scope at its
     /// end.
-    pub(super) fn run(
+    pub(in crate::cli) fn run(
         &mut self,
         nodes: &[Node],
         dot: &Typed,
