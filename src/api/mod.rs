@@ -109,7 +109,7 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<Running, StartEr
     let (behind, limits, path) = (Arc::clone(&api), config.limits, config.internal);
     let front = thread("api-front", move || {
         if let Err(error) = front::run(listener, path, limits, behind, &stopped) {
-            log::error!("the API's front ended: {error}");
+            log::error!("the API listener exited: {error}");
         }
     })?;
     Ok(Running { stop, api, front, socket: config.socket })
@@ -134,7 +134,7 @@ impl Running {
             server.end();
         }
         if self.front.join().is_err() {
-            log::error!("the front of the API panicked");
+            log::error!("the API listener panicked");
         }
     }
 }

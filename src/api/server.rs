@@ -61,7 +61,7 @@ pub(super) fn run(path: &Path, api: &Arc<Api>, ready: &SyncSender<io::Result<()>
                 return;
             }
             (Err(error), None) => {
-                log::error!("setting the API server up again: {error}");
+                log::error!("restarting the API server: {error}");
                 std::thread::sleep(REBUILD_PAUSE);
                 continue;
             }

@@ -407,7 +407,7 @@ impl Handle {
         }
         let (said, hears) = async_channel::bounded(BATCHES_MAX);
         if let Err(err) = self.shared.event_loop.try_send(Event::Logs { node, asked, said }) {
-            log::warn!("cannot ask node {node} for logs: {err}");
+            log::warn!("cannot request logs from node {node}: {err}");
         }
         Ok(Lines::Remote(RemoteLogs::new(hears)))
     }
@@ -445,7 +445,7 @@ impl Handle {
         if let Err(err) =
             self.shared.event_loop.try_send(Event::Exec { node, work: Box::new(work) })
         {
-            log::warn!("cannot ask node {node} for a process: {err}");
+            log::warn!("cannot request an exec from node {node}: {err}");
         }
         line
     }

@@ -101,7 +101,7 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
 
 fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     if let Err(err) = host::os::process::raise_files() {
-        log::warn!("the limit of open files stays as it is: {err}");
+        log::warn!("cannot raise the limit of open files: {err}");
     }
     lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
     let host = Arc::new(Host::open(options)?);
@@ -155,13 +155,13 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
 fn follow_release() {
     let renew = || {
         if let Err(err) = host::install::systemd::renew() {
-            log::warn!("the daemon's unit stays as it is: {}", chain::text(&err));
+            log::warn!("cannot update the daemon's systemd unit: {}", chain::text(&err));
         }
     };
     if host::install::systemd::is_booted()
         && let Err(err) = std::thread::Builder::new().name("units".to_owned()).spawn(renew)
     {
-        log::warn!("the daemon's unit stays as it is: {err}");
+        log::warn!("cannot update the daemon's systemd unit: {err}");
     }
 }
 

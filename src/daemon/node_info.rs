@@ -86,7 +86,7 @@ pub(super) fn read(options: &Options, runc: &str) -> Facts {
 /// The node's description with its current routes, devices and volumes.
 pub(super) fn as_of_now(description: &NodeDescription, runtime: &Runtime) -> NodeDescription {
     let routes = reached().unwrap_or_else(|err| {
-        log::warn!("cannot tell what this machine reaches by itself: {}", chain::text(&err));
+        log::warn!("cannot read the host's routes: {}", chain::text(&err));
         description.routes.clone()
     });
     let volumes = bounded_volumes(runtime.volumes().index().named());

@@ -80,24 +80,24 @@ impl PlaneThread {
     /// [`Event::RoutesApplied`] for this generation or a newer one.
     pub(super) fn set(&self, generation: u64, table: Arc<RouteTable>, left_out: Option<BadRoute>) {
         if let Some(err) = left_out {
-            log::error!("the proxy cannot carry all that is published: {err}");
+            log::error!("the proxy cannot serve all published ports: {err}");
         }
         if self.told.send(ProxyRequest::Table { generation, table }).is_err() {
-            log::error!("the proxy's thread is gone");
+            log::error!("the proxy client thread has exited");
         }
     }
 
     /// Sets the credentials that the proxy uses with other nodes' proxies.
     pub(super) fn identify(&self, identity: Identity) {
         if self.told.send(ProxyRequest::Identity(identity)).is_err() {
-            log::error!("the proxy's thread is gone");
+            log::error!("the proxy client thread has exited");
         }
     }
 
     /// Stops the thread. The proxy keeps running with its last table.
     pub(super) fn finish(self) {
         if self.told.send(ProxyRequest::Finish).is_err() || self.thread.join().is_err() {
-            log::error!("the proxy's thread ended badly");
+            log::error!("the proxy client thread panicked");
         }
     }
 }
@@ -242,7 +242,7 @@ impl Plane {
         });
         match spawned {
             Ok(_) => (self.watched, self.started) = (Some(pid), Instant::now()),
-            Err(err) => log::warn!("cannot wait for the end of the proxy: {err}"),
+            Err(err) => log::warn!("cannot wait for the proxy to exit: {err}"),
         }
     }
 }

@@ -303,7 +303,7 @@ impl Dataplane {
         waiter
             .spawn(move || {
                 if done.send(child.wait_with_output()).is_err() {
-                    log::warn!("the proxy was given up before it started");
+                    log::warn!("the proxy's start was cancelled");
                 }
             })
             .map_err(run)?;
@@ -318,7 +318,7 @@ impl Dataplane {
             Err(_) => {
                 let pid = Pid::from_raw(i32::try_from(pid).unwrap_or(i32::MAX));
                 if let Err(errno) = kill(pid, Signal::SIGKILL) {
-                    log::warn!("the proxy's start hangs and cannot be ended: {errno}");
+                    log::warn!("cannot kill a proxy that hangs at startup: {errno}");
                 }
                 Err(DataplaneError::StartLate(config.deadline))
             }
@@ -344,7 +344,7 @@ impl Link {
             Message::Applied(_) => {}
             // This node's published ports keep working without the certificate.
             Message::Refused(refused) => {
-                log::error!("the proxy does not take this node's certificate: {}", refused.reason);
+                log::error!("the proxy rejected this node's certificate: {}", refused.reason);
             }
             other => return Err(unexpected(&other)),
         }

@@ -267,14 +267,14 @@ impl Engine {
         if let Some(listener) = self.hop.listener() {
             let mut event = EpollEvent::new(self.listens(false), Tag::Hop.into());
             if let Err(errno) = self.epoll.modify(listener, &mut event) {
-                log::error!("cannot watch what other nodes dial: {errno}");
+                log::error!("cannot poll the tunnel listener: {errno}");
             }
         }
         let flags = self.listens(true);
         if let Some(streams) = self.redirect.streams() {
             let mut event = EpollEvent::new(flags, Tag::Redirect(Way::Streams).into());
             if let Err(errno) = self.epoll.modify(streams, &mut event) {
-                log::error!("cannot watch what tasks dial: {errno}");
+                log::error!("cannot poll the listener for task connections: {errno}");
             }
         }
         for (key, port) in self.ports.iter() {

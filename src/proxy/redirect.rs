@@ -225,7 +225,7 @@ impl Engine {
             match self.epoll.add(socket, EpollEvent::new(flags, Tag::Redirect(way).into())) {
                 // Already registered by an earlier attempt.
                 Ok(()) | Err(Errno::EEXIST) => {}
-                Err(errno) => log::error!("cannot watch what tasks send: {errno}"),
+                Err(errno) => log::error!("cannot poll the socket for task datagrams: {errno}"),
             }
         }
     }

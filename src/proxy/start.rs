@@ -194,7 +194,7 @@ fn detach(args: &Args) -> Result<(), StartError> {
                 if let Some(mut tell) = told.take()
                     && let Err(e) = tell.write_all(READY.as_bytes())
                 {
-                    log::warn!("nobody waits for this proxy: {e}");
+                    log::warn!("cannot report readiness to the daemon: {e}");
                 }
             };
             if let Err(e) = background(args).and_then(|()| serve(args, ready)) {
@@ -328,8 +328,8 @@ fn leave_to_us(channel: &Channel, until: Deadline) {
     let told = channel.send(&Message::TookOver, until).and_then(|()| channel.recv(until));
     match told.map(|received| received.message) {
         Ok(Message::Bye) => {}
-        Ok(other) => log::warn!("the proxy before this one answered {other:?}"),
-        Err(e) => log::warn!("the proxy before this one: {e}"),
+        Ok(other) => log::warn!("the previous proxy responded with {other:?}"),
+        Err(e) => log::warn!("cannot take over from the previous proxy: {e}"),
     }
 }
 

@@ -219,7 +219,7 @@ async fn accept<'a>(
 fn admit(stream: Async<UnixStream>, id: u64, shared: &Rc<Shared>, executor: &LocalExecutor<'_>) {
     match getsockopt(stream.get_ref(), PeerCredentials) {
         Ok(peer) => log::debug!("API connection {id}: pid {} uid {}", peer.pid(), peer.uid()),
-        Err(error) => log::warn!("API connection {id}: who is it: {error}"),
+        Err(error) => log::warn!("API connection {id}: cannot identify the client: {error}"),
     }
     if shared.table.borrow().len() >= shared.limits.connections && !evict(shared) {
         log::warn!("API connection {id}: refused, {} are open", shared.limits.connections);

@@ -82,7 +82,7 @@ fn used_images(engine: &dyn Engine) -> impl Fn() -> InUse {
     move || match engine.images_in_use() {
         Ok(used) => used,
         Err(error) => {
-            log::error!("which images are in use: {error}; none is removed");
+            log::error!("cannot determine which images are in use, so none is removed: {error}");
             all.iter().map(|id| (*id, UNKNOWN_USER.to_owned())).collect()
         }
     }

@@ -141,7 +141,7 @@ impl Gossiping {
             None => gossip.remove(key),
             Some(value) => {
                 if let Err(err) = gossip.set(key, &value) {
-                    log::warn!("gossip does not take the value {key}: {err}");
+                    log::warn!("cannot set the gossip value {key}: {err}");
                 }
             }
         }
@@ -157,7 +157,7 @@ impl EventLoop {
     pub(in crate::daemon) fn begin_gossip(&mut self) {
         match credentials::read_gossip(&self.host.data) {
             Ok(kept) => self.gossip.kept = kept,
-            Err(err) => log::warn!("cannot read the keys of gossip: {}", chain::text(&err)),
+            Err(err) => log::warn!("cannot read the gossip keys: {}", chain::text(&err)),
         }
         self.look_at_addresses();
     }
@@ -168,7 +168,7 @@ impl EventLoop {
             return;
         }
         if keys.is_empty() || keys.len() > KEYS_MAX {
-            return log::warn!("{} keys of gossip are of no use", keys.len());
+            return log::warn!("received an unusable set of {} gossip keys", keys.len());
         }
         let before = std::mem::replace(&mut self.gossip.kept.keys, keys);
         self.host.files.gossip(self.gossip.kept.clone(), true);
@@ -241,7 +241,7 @@ impl EventLoop {
                 self.tell_gossip_of_nodes();
             }
             Err(err) => {
-                log::warn!("{} (it is tried again)", chain::text(&err));
+                log::warn!("{} (will retry)", chain::text(&err));
                 self.gossip.retry_at = Some(now + RETRY);
             }
         }
@@ -350,7 +350,7 @@ impl EventLoop {
             // Persist it as if the user had configured it.
             self.identity.advertise = address.to_string();
             if let Err(err) = self.identity.write(self.host.data.path()) {
-                log::error!("cannot keep the address {address}: {}", chain::text(&err));
+                log::error!("cannot persist the address {address}: {}", chain::text(&err));
             }
         }
         if self.gossip.address == Some(address) {

@@ -95,7 +95,7 @@ impl Acts {
 
     /// Defers a stop request until the node has left.
     pub(in crate::daemon) fn stop_after_leaving(&mut self) {
-        log::info!("stopping when the node has left");
+        log::info!("waiting for the node to leave before stopping");
         self.stop_after = true;
     }
 
@@ -133,7 +133,9 @@ impl Acts {
         };
         let late = async {
             smol::Timer::after(GIVE_UP_WAIT).await;
-            log::warn!("some tasks are still being made; what they leave goes at the next start");
+            log::warn!(
+                "some tasks are still being prepared; the next start removes their leftovers"
+            );
         };
         smol::future::or(all, late).await;
         if self.stop_after && self.events.send(Event::Stop).await.is_err() {

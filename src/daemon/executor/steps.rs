@@ -190,7 +190,7 @@ impl Steps {
         }
         match records::write_fence(&self.data, fence) {
             Ok(()) => *kept = fence,
-            Err(err) => log::warn!("cannot keep the fence: {}", chain::text(&err)),
+            Err(err) => log::warn!("cannot persist the fencing token: {}", chain::text(&err)),
         }
     }
 

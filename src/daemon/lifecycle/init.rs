@@ -72,12 +72,12 @@ impl EventLoop {
                     .to_owned(),
             ));
         }
-        log::warn!("this manager goes on alone, as the only one of the swarm (epoch {epoch})");
+        log::warn!("this node is now the swarm's only manager (epoch {epoch})");
         if let Some(address) = advertise {
             self.identity.foreign = is_foreign(&address);
             self.identity.advertise.clone_from(&address);
             if let Err(err) = self.identity.write(self.host.data.path()) {
-                log::error!("cannot keep the address {address}: {}", chain::text(&err));
+                log::error!("cannot persist the address {address}: {}", chain::text(&err));
             }
             self.look_at_addresses();
         }

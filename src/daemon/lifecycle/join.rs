@@ -125,7 +125,10 @@ impl Host {
         };
         if let Err(failure) = self.keep(&made, &papers) {
             if let Err(err) = credentials::remove(&self.data) {
-                log::warn!("cannot remove the papers of a join: {}", chain::text(&err));
+                log::warn!(
+                    "cannot remove node credentials after a failed join: {}",
+                    chain::text(&err)
+                );
             }
             withdraw(&papers.credentials, &papers.managers).await;
             return Err(failure);
@@ -138,7 +141,7 @@ impl Host {
         let papers = Credentials::read(self.data.path(), None);
         match (papers, credentials::read_managers(&self.data)) {
             (Ok(Some(credentials)), Ok(managers)) => withdraw(&credentials, &managers).await,
-            (_, _) => log::warn!("the swarm cannot be told that this node does not join it"),
+            (_, _) => log::warn!("cannot notify the swarm that this node abandoned its join"),
         }
     }
 
@@ -227,7 +230,7 @@ async fn withdraw(credentials: &Credentials, managers: &[ManagerAddress]) {
         false
     };
     if !smol::future::or(told, late).await {
-        log::warn!("the swarm cannot be told that this node does not join it: remove it there");
+        log::warn!("cannot notify the swarm that this node abandoned its join: remove it there");
     }
 }
 

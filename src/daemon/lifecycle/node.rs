@@ -156,7 +156,7 @@ impl Host {
         if !leaving && none {
             return Ok(());
         }
-        log::info!("removing what is left of the swarm that this node was in");
+        log::info!("removing the leftovers of this node's previous swarm");
         if let Err(err) = self.remove_swarm() {
             log::error!("leave: {} (the next start or init tries again)", chain::text(&err));
         }

@@ -66,7 +66,7 @@ impl Host {
         };
         or(left, async {
             Timer::after(LEAVE_MESH_MAX).await;
-            log::warn!("the proxy does not let go of its ports");
+            log::warn!("the proxy did not close its ports");
         })
         .await;
         // Drop incoming requests. Their callers see that the daemon is stopping.
@@ -89,7 +89,12 @@ impl Host {
         loop {
             let running = match self.runtime.found() {
                 Ok(found) => found,
-                Err(err) => return log::error!("cannot tell what runs: {}", chain::text(&err)),
+                Err(err) => {
+                    return log::error!(
+                        "cannot list the running containers: {}",
+                        chain::text(&err)
+                    );
+                }
             };
             let running = running.into_iter().filter(|found| is_running(&found.state));
             let running: Vec<TaskId> = running.map(|found| found.task).collect();
@@ -98,13 +103,13 @@ impl Host {
                 return;
             }
             if now >= end {
-                return log::error!("{} containers do not end", running.len());
+                return log::error!("{} containers did not exit", running.len());
             }
             for task in running {
                 if let Some(stopping) = all.get_mut(&task) {
                     if stopping.kill_at <= now && !stopping.killed {
                         stopping.killed = true;
-                        log::info!("task {task} does not end: killing it");
+                        log::info!("task {task} did not exit: killing it");
                         self.signal(task, crate::daemon::handle::Runtime::kill);
                     }
                     continue;
@@ -124,7 +129,7 @@ impl Host {
                 .and_then(|record| record.task.spec.container.stop_grace)
                 .map_or(GRACE, |grace| grace.as_std()),
             Err(err) => {
-                log::warn!("the grace of task {task} is not known: {}", chain::text(&err));
+                log::warn!("cannot read the grace period of task {task}: {}", chain::text(&err));
                 GRACE
             }
         }

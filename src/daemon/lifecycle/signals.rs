@@ -26,7 +26,7 @@ pub(in crate::daemon) fn watch(events: Events) -> io::Result<()> {
         loop {
             match set.wait() {
                 Ok(signal) if asked => {
-                    log::warn!("{signal} again: ending at once");
+                    log::warn!("{signal} again: exiting immediately");
                     std::process::abort();
                 }
                 Ok(signal) => {

@@ -106,7 +106,7 @@ impl Host {
         vault: Vault,
     ) -> Result<Opened, Fatal> {
         if let Err(err) = vault.settle() {
-            log::error!("{} (it is tried again)", chain::text(&err));
+            log::error!("{} (will retry)", chain::text(&err));
         }
         let (credentials, founding) = self.credentials(identity, &vault)?;
         let managers = self.managers()?;

@@ -164,7 +164,7 @@ pub(super) async fn keep(shared: Arc<Shared>) {
     let _one_at_a_time = shared.writing.lock().await;
     let (vault, kept) = (shared.vault.clone(), shared.credentials().clone());
     if let Err(err) = smol::unblock(move || vault.keep(&kept)).await {
-        log::error!("the swarm's roots cannot be kept: {}", chain::text(&err));
+        log::error!("cannot persist the swarm's root certificates: {}", chain::text(&err));
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             }
         };
         if let Err(err) = or(address, device).await {
-            return log::warn!("changes of this machine are not seen any more: {err}");
+            return log::warn!("stopped watching this host for changes: {err}");
         }
         Timer::after(SETTLE).await;
         shared.tell(RpcEvent::Machine).await;
@@ -51,7 +51,5 @@ pub(super) async fn watch_volumes(shared: Arc<Shared>) {
 }
 
 fn seen<T>(what: &str, opened: io::Result<T>) -> Option<T> {
-    opened
-        .inspect_err(|err| log::warn!("changes of this machine's {what} are not seen: {err}"))
-        .ok()
+    opened.inspect_err(|err| log::warn!("cannot watch this host's {what} for changes: {err}")).ok()
 }

@@ -492,7 +492,7 @@ impl Links {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            log::error!("the thread of the connections ended badly");
+            log::error!("the RPC thread panicked");
         }
         // Wait for a pending credentials write, which must not land after the caller's cleanup.
         self.shared.vault.settled();
@@ -501,7 +501,7 @@ impl Links {
     fn order(&self, order: Order) -> bool {
         let sent = self.orders.try_send(order);
         if let Err(err) = &sent {
-            log::warn!("the thread of the connections takes nothing more: {err}");
+            log::warn!("cannot send to the RPC thread: {err}");
         }
         sent.is_ok()
     }

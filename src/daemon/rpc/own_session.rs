@@ -161,7 +161,7 @@ async fn find(
                 ..
             })) => next = leader.filter(|it| *it != manager && it.node != shared.node),
             Err(CallError::Dial(DialError::Refused { refusal: Refusal::Expired, .. })) => {
-                log::warn!("this node's certificate has expired; it is renewed");
+                log::warn!("this node's certificate has expired; renewing it");
                 super::ask::renew_now(shared, super::ask::Whom::Any).await;
             }
             Err(CallError::Dial(DialError::Refused { refusal: Refusal::Removed, .. })) => {
@@ -192,7 +192,7 @@ async fn until_stale(
     };
     let overrun = async {
         if end.recv().await.is_ok() {
-            log::warn!("the daemon is too busy for its session; it is begun anew");
+            log::warn!("the event queue is full; restarting the session");
         }
     };
     or(stale, overrun).await;

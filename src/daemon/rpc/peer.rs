@@ -33,7 +33,9 @@ impl Links {
     pub(in crate::daemon) fn raft(&self, to: NodeId, message: &raft::Message) {
         let bytes = match codec::encode_message(message) {
             Ok(bytes) => bytes,
-            Err(err) => return log::error!("a message to node {to}: {}", chain::text(&err)),
+            Err(err) => {
+                return log::error!("cannot send a message to node {to}: {}", chain::text(&err));
+            }
         };
         let sent = match self.outboxes.get(&to) {
             Some(outbox) => outbox.push(&Message::Raft(bytes)),

@@ -197,7 +197,7 @@ async fn session(
     shared.tell(RpcEvent::Began { node, number, role, certified, present, from, outbox }).await;
     let (ended, end) = async_channel::bounded(1);
     let end_now = |why: &str| {
-        log::warn!("the session of node {node} is ended: {why}");
+        log::warn!("closing the session of node {node}: {why}");
         if ended.try_send(()).is_err() {
             log::trace!("it ends already");
         }

@@ -118,7 +118,7 @@ impl EventLoop {
     pub(in crate::daemon) fn withdraw(&mut self, id: NodeId) {
         let store = self.node.seat.as_ref().filter(|_| self.lead.is_some());
         let Some(node) = store.and_then(|seat| seat.manager.store().node(id)) else { return };
-        log::info!("node {id} has joined and could not begin: it is removed");
+        log::info!("removing node {id}, which joined but never started");
         if node.spec.role == Role::Manager {
             let spec = NodeSpec { role: Role::Worker, ..node.spec.clone() };
             let version = node.meta.version;

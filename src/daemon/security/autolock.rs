@@ -125,11 +125,11 @@ impl EventLoop {
         match turned {
             Ok(Turned::Nothing) => {}
             Ok(Turned::On) => {
-                log::info!("this manager locks itself: it needs the unlock key after a restart");
+                log::info!("autolock is on: this manager needs the unlock key after a restart");
                 // The current private key has been on disk in plaintext, so replace it.
                 self.node.links.renew();
             }
-            Ok(Turned::Rotated) => log::info!("this manager has another unlock key"),
+            Ok(Turned::Rotated) => log::info!("this manager now uses the new unlock key"),
             Ok(Turned::Off) => log::info!("this manager needs no unlock key any more"),
             Err(err) => {
                 log::error!("cannot seal the keys of this manager: {}", chain::text(&err));
@@ -170,7 +170,7 @@ impl EventLoop {
         self.lock.settle();
         (self.lock.seen, self.lock.again) = (0, None);
         if let Err(err) = self.lock.vault.give_up() {
-            log::error!("cannot open the keys of this node for good: {}", chain::text(&err));
+            log::error!("cannot store this node's keys unlocked: {}", chain::text(&err));
         }
     }
 

@@ -96,7 +96,7 @@ impl EventLoop {
                 self.put(command, Waiter::Rotation);
             }
             Err(err) => {
-                log::warn!("cannot change the swarm's trust: {err}");
+                log::warn!("cannot update the swarm's keys and certificates: {err}");
                 self.rotated(false);
             }
         }
@@ -109,7 +109,7 @@ impl EventLoop {
         let (rotation, trust) = (&mut lead.rotation, &issuer.trust);
         let before = rotation.clocks.replace(now);
         if before.is_some_and(|before| clock_stepped(before, now)) {
-            log::warn!("the clock was set to {}: all certificates are issued anew", now.wall);
+            log::warn!("the clock was set to {}: reissuing all certificates", now.wall);
             rotation.stepped = true;
         }
         let seen = rotation.keys.take().filter(|(keys, _)| *keys == trust.gossip_keys);
@@ -178,10 +178,10 @@ impl EventLoop {
 /// Advances a root rotation by one step.
 fn step_root(trust: &mut ClusterTrust, now: Wall) {
     if trust.next_key.is_some() {
-        log::info!("all nodes trust the new root: it issues from now on");
+        log::info!("all nodes trust the new root CA; issuing certificates from it");
         trust.issue_from_next(now);
     } else {
-        log::info!("all nodes have certificates of the new root: the old one is trusted no more");
+        log::info!("all nodes have certificates from the new root CA; removing the old root");
         trust.end_rotation();
     }
 }

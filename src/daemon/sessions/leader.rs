@@ -250,7 +250,9 @@ impl EventLoop {
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         if seat.manager.store().node(node).is_none() {
             // Not `Refusal::Removed`: a swarm restored from a backup may simply not know the node.
-            log::warn!("node {node} at {from} wants a session, and this swarm does not know it");
+            log::warn!(
+                "node {node} at {from} requested a session, but is not a member of this swarm"
+            );
             return refuse(&outbox, Refusal::Other(UNKNOWN.to_owned()));
         }
         let (description, feature_level) = match wire::decode_description(&description) {
@@ -405,7 +407,9 @@ impl EventLoop {
             }
             // A new session would not make the update smaller, so the node keeps its current
             // records.
-            Err(err) => log::error!("what node {node} is to know: {}", chain::text(&err)),
+            Err(err) => {
+                log::error!("cannot encode the mesh update for node {node}: {}", chain::text(&err))
+            }
         }
     }
 

@@ -104,7 +104,7 @@ impl EventLoop {
         self.shared.note_refusal(None);
         match wire::decode_assignments(bytes) {
             Ok(it) if self.own.early.is_some() && !self.node.worker.accepts(&it) => {
-                log::warn!("the session with the leader is ended: its epoch or term is over");
+                log::warn!("closing the session: the leader's epoch or term is outdated");
                 self.end_own_session();
             }
             Ok(assignments) => {
@@ -112,7 +112,7 @@ impl EventLoop {
                 self.own.early.take().into_iter().flatten().for_each(|early| self.believe(early));
             }
             Err(err) => {
-                log::error!("the leader's assignments cannot be used: {}", chain::text(&err));
+                log::error!("cannot decode the leader's assignments: {}", chain::text(&err));
                 self.end_own_session();
             }
         }
@@ -127,9 +127,7 @@ impl EventLoop {
         }
         held.push(said);
         if held.len() > EARLY_MAX {
-            log::warn!(
-                "the session with the leader is ended: it says much, and not what is to run"
-            );
+            log::warn!("closing the session: too many messages before the first assignment");
             self.end_own_session();
         }
     }
@@ -155,7 +153,7 @@ impl EventLoop {
                 self.to_worker.push_back(Input::Mesh(update));
             }
             Err(err) => {
-                log::error!("what the leader tells of services is no use: {}", chain::text(&err));
+                log::error!("cannot decode a mesh update from the leader: {}", chain::text(&err));
                 self.end_own_session();
             }
         }
@@ -242,7 +240,7 @@ impl EventLoop {
                 let set = roots.map_err(TrustError::from);
                 if let Err(err) = set.and_then(|roots| self.node.links.trust_roots(roots)) {
                     let err = chain::text(&err);
-                    log::warn!("the roots that the leader tells cannot be used: {err}");
+                    log::warn!("cannot use the root certificates from the leader: {err}");
                 }
                 self.identify_proxy();
             }
@@ -294,7 +292,9 @@ impl EventLoop {
         let raft = seat.manager.raft();
         let is_over = raft.is_retired() && self.node.worker.fence().epoch > raft.epoch();
         if is_over && self.own.managers.iter().any(|it| it.node == self.node.id) {
-            log::info!("a majority was given up while this manager was away: its log is void");
+            log::info!(
+                "a new cluster was forced while this manager was disconnected; discarding its Raft log"
+            );
             self.give_up_seat();
             self.take_seat();
         }
@@ -350,7 +350,7 @@ impl EventLoop {
         if self.stopping.is_some() {
             return reply(&answer, Err(Failure::Stopping));
         }
-        log::info!("the machine goes down: this node takes leave of its swarm for now");
+        log::info!("the host is shutting down; notifying the swarm");
         self.goes_down = true;
         self.node.acts.leaving(answer);
         self.say_goodbye(GOODBYE_DOWN_MAX);

@@ -71,7 +71,7 @@ impl LogThread {
         if let Some(writes) = &self.writes
             && writes.send(write).is_err()
         {
-            log::error!("the log's thread is gone; nothing more can be acknowledged");
+            log::error!("the Raft log thread has exited; no further write can be acknowledged");
         }
     }
 
@@ -88,7 +88,7 @@ impl LogThread {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            log::error!("the log's thread ended badly");
+            log::error!("the Raft log thread panicked");
         }
     }
 }

@@ -45,7 +45,7 @@ impl Host {
     /// Writes the cache.
     pub(in crate::daemon) fn keep_known(&self, facts: &Facts) {
         if let Err(err) = ledger::write_lazily(&self.known(), Kind::MESH, VERSION, &facts.whole()) {
-            log::warn!("the next start knows nothing of other nodes: {}", chain::text(&err));
+            log::warn!("cannot cache the mesh records for the next start: {}", chain::text(&err));
         }
     }
 

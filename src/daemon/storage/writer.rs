@@ -62,12 +62,12 @@ impl StateWriter {
         if let Some(managers) = managers
             && let Err(err) = credentials::write_managers(&self.data, &managers)
         {
-            log::warn!("cannot keep where managers are: {}", chain::text(&err));
+            log::warn!("cannot persist the managers' addresses: {}", chain::text(&err));
         }
         let write = if keys { credentials::write_gossip } else { credentials::write_gossip_lazily };
         let written = gossip.map(|kept| write(&self.data, &kept));
         if let Some(Err(err)) = written {
-            log::warn!("cannot keep what gossip needs: {}", chain::text(&err));
+            log::warn!("cannot persist the gossip state: {}", chain::text(&err));
         }
     }
 }

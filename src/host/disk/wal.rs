@@ -389,7 +389,10 @@ impl<D: Disk> Wal<D> {
         if let Err(error) = self.disk.write_at(&active.file, active.len, &bytes) {
             let failed = IoFailed::new("write", &active.path, error);
             if let Err(error) = self.disk.set_len(&active.file, active.len) {
-                log::error!("cannot cut {} after a failed write: {error}", active.path.display());
+                log::error!(
+                    "cannot truncate {} after a failed write: {error}",
+                    active.path.display()
+                );
                 self.poisoned = true;
             }
             return Err(self.full_or(failed));

@@ -23,13 +23,13 @@ pub(super) fn next(folder: &Path, before: u64) -> u64 {
     let found = match ledger::read::<u64>(&path, Kind::GENERATION, VERSION) {
         Ok(found) => found.unwrap_or(0),
         Err(error) => {
-            log::warn!("the generation is lost and goes on far above: {error}");
+            log::warn!("cannot read the gossip generation, so skipping ahead: {error}");
             lost()
         }
     };
     let generation = found.max(before).saturating_add(1);
     if let Err(error) = write(folder, &path, generation) {
-        log::warn!("generation {generation} is not kept: {error}");
+        log::warn!("cannot persist gossip generation {generation}: {error}");
     }
     generation
 }

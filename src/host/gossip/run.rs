@@ -90,7 +90,7 @@ async fn run(
             }
             End::Broken(why) => {
                 shared.counters.add(Counter::Restarted);
-                log::warn!("gossip has ended and is started again: {why}");
+                log::warn!("gossip exited and is restarting: {why}");
                 let held = shared.config.clock.mono().since(began) > Span::from_secs(60);
                 pause = if held { RESTART } else { (pause * 2).min(RESTART_MAX) };
                 wait(&nudged, pause).await;

@@ -67,7 +67,7 @@ fn tell(message: &str) {
         // `skep init` listens only until the daemon is ready.
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
         Err(error) => {
-            log::warn!("cannot tell the service manager {:?}: {error}", message.trim());
+            log::warn!("cannot notify the service manager of {:?}: {error}", message.trim());
         }
     }
 }

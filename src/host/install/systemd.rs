@@ -131,7 +131,7 @@ pub fn renew() -> Result<(), SystemdError> {
         let new = if name == TASKS_NAME { Some(TASKS_UNIT.to_owned()) } else { renewed(text) };
         if let Some(new) = new.filter(|new| new != text) {
             write(name, &summed(&new))?;
-            log::info!("{name} is the one of this release now");
+            log::info!("updated {name} to this release");
             changed = true;
         }
     }

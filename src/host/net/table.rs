@@ -63,10 +63,10 @@ impl Net {
                     news(&mut told, net.warnings()).iter().for_each(|it| log::warn!("{it}"));
                 }
                 Err(NetError::Host(error)) => {
-                    log::error!("nobody watches the nft table any more: {error}");
+                    log::error!("stopped watching the nft table: {error}");
                     return;
                 }
-                Err(error) => log::error!("the nft table is gone and cannot be made: {error}"),
+                Err(error) => log::error!("cannot restore the nft table: {error}"),
             }
         };
         let thread = thread::Builder::new().name("nft".to_owned()).spawn(keep);

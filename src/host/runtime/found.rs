@@ -147,7 +147,7 @@ impl Runtime {
             (Some(Phase::Starting), _) | (None, Traces::Created) => FoundState::Created,
             (Some(_), _) | (None, Traces::Started) => FoundState::Silent,
         };
-        log::warn!("task {}: its shim does not tell how the container is", shim.task);
+        log::warn!("task {}: its shim does not report the container's state", shim.task);
         self.watch(&mut shim);
         state
     }
@@ -174,7 +174,7 @@ impl Runtime {
             }
             Ok(None) => FoundState::Parts,
             Err(err) => {
-                log::error!("how task {task} ended is not known: {}", err.full_text());
+                log::error!("the exit status of task {task} is unknown: {}", err.full_text());
                 FoundState::Exited(ExitRecord::lost())
             }
         }
@@ -223,7 +223,7 @@ pub(super) fn read_exit(
     match Exit::decode_record(&bytes, task.0.0) {
         Ok(exit) => Ok(Some(ExitRecord::from_exit(&exit))),
         Err(err) => {
-            log::error!("{err} in {path:?}: how task {task} ended is not known");
+            log::error!("{err} in {path:?}: the exit status of task {task} is unknown");
             Ok(Some(ExitRecord::lost()))
         }
     }

@@ -36,7 +36,9 @@ impl Runtime {
             let path = places.lost();
             match std::fs::write(&path, b"") {
                 // Removal must work on a full disk.
-                Err(err) if is_full(&err) => log::warn!("task {task}: its end is not kept: {err}"),
+                Err(err) if is_full(&err) => {
+                    log::warn!("task {task}: cannot persist its exit status: {err}")
+                }
                 written => written.doing("write", &path)?,
             }
         }

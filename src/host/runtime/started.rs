@@ -152,7 +152,7 @@ impl Runtime {
     /// Thaws a paused container so that it handles its signal, as `runc kill` does.
     fn thaw(&self, task: TaskId) {
         if let Err(err) = self.cgroups.thaw(&task.to_string()) {
-            log::warn!("task {task}: cannot let it go on: {}", err.full_text());
+            log::warn!("task {task}: cannot resume it: {}", err.full_text());
         }
     }
 

@@ -185,11 +185,10 @@ impl Volumes {
         let clear = move || {
             for path in gone {
                 match remove_tree(&path) {
-                    Ok(()) => log::info!("removed what was left of a volume in {path:?}"),
-                    Err(err) => log::error!(
-                        "what is left of a volume cannot be removed and takes up space: {}",
-                        err.full_text()
-                    ),
+                    Ok(()) => log::info!("removed the leftovers of a volume in {path:?}"),
+                    Err(err) => {
+                        log::error!("cannot remove the leftovers of a volume: {}", err.full_text())
+                    }
                 }
             }
         };

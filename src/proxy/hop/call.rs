@@ -368,7 +368,7 @@ impl Engine {
             }
         }
         for node in dead {
-            log::warn!("node {node} does not answer: its streams are cut");
+            log::warn!("node {node} does not respond: resetting its streams");
             for key in self.hop.links.keys() {
                 if self.hop.links.get(key).is_some_and(|it| it.node == Some(node)) {
                     self.lose(key);

@@ -42,7 +42,10 @@ impl Steps {
             .containers()
             .map_err(|err| Fatal::new("cannot tell how the containers are", err))?;
         let fence = records::read_fence(&self.data).unwrap_or_else(|err| {
-            log::error!("{}: the newest leader of the tasks' records counts", chain::text(&err));
+            log::error!(
+                "{}: using the newest fencing token in the task records",
+                chain::text(&err)
+            );
             Fence::default()
         });
         let mut all = Findings { fence, ..Findings::default() };
@@ -65,7 +68,9 @@ impl Steps {
                 log::warn!("the record of task {id} is made again from the log: {why}");
                 all.found.push(self.found_again(task, Vec::new(), Fence::default(), container));
             } else {
-                log::warn!("task {id} is left as it is until a leader tells of it: {why}");
+                log::warn!(
+                    "leaving task {id} unchanged until a leader sends its assignment: {why}"
+                );
                 all.unread.insert(id);
             }
         }
@@ -81,7 +86,7 @@ impl Steps {
     ) -> Vec<Found> {
         let mut containers = self.containers().unwrap_or_else(|err| {
             // Preparing the task again will find its running container.
-            log::error!("cannot tell how the containers are: {}", err.full_text());
+            log::error!("cannot read the state of the containers: {}", err.full_text());
             BTreeMap::new()
         });
         let named = assignments.tasks.iter().filter(|task| unread.contains(&task.id));
@@ -169,7 +174,7 @@ impl Steps {
         if matches!(container, FoundContainer::Running { .. })
             && let Err(err) = self.runtime.end_looks(task.id)
         {
-            log::warn!("cannot end a probe of task {}: {}", task.id, chain::text(&err));
+            log::warn!("cannot kill a health check of task {}: {}", task.id, chain::text(&err));
         }
         health::check(task, self.images.resolve_for_task(image).ok().as_ref())
     }
