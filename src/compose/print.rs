@@ -1,6 +1,7 @@
 //! Prints a project as YAML or JSON that loads again to the same project.
 
 use std::collections::BTreeSet;
+use std::mem::ManuallyDrop;
 
 use super::node::{Node, Value};
 use super::project::Project;
@@ -38,9 +39,10 @@ pub fn print(project: Project, format: Format, is_interpolated: bool) -> String 
             mode.value = Value::String(format!("0{bits:o}"));
         }
     });
-    let mut out = String::new();
+    // The process exits after printing, so freeing every value would be wasted time.
+    let (mut out, mut root) = (String::new(), ManuallyDrop::new(root));
     for key in ["name", "services"] {
-        if let Some(node) = root.remove(key) {
+        if let Some(node) = root.remove(key).map(ManuallyDrop::new) {
             write_entry(&mut out, key, &node, 0);
         }
     }
