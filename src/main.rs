@@ -85,7 +85,7 @@ fn usage(face: &OsStr) -> Option<&'static str> {
         "shim" => Some(
             "Usage:  skep shim FOLDER
 
-Keep one container's output and its end. The daemon starts one for each container; nobody else does.
+Record a container's logs and exit status. Only the daemon runs this, once for each container.
 ",
         ),
         "hello" => Some(

@@ -208,7 +208,7 @@ pub enum WireError {
         supported: u32,
     },
     /// The payload does not match the layout of its kind and version.
-    #[error("kind {} version {version} does not have its shape", kind.0)]
+    #[error("malformed record (kind {}, version {version})", kind.0)]
     Shape { kind: Kind, version: u16 },
 }
 

@@ -98,7 +98,7 @@ impl EventLoop {
     pub(in crate::daemon) fn refuse_init(&mut self, reason: &str) {
         if let Some(beginner) = self.init.take() {
             let text = format!(
-                "{reason}. This machine begins its swarm by itself when that is mended; or give it up: skep \
+                "{reason}. The swarm is created automatically once that is fixed. To cancel, run: skep \
                  leave --force"
             );
             reply(&beginner.answer, Err(Failure::Host(text)));

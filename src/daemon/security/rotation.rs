@@ -235,8 +235,8 @@ impl EventLoop {
                     let (der, key) = (root.root().der().to_vec(), root.key().pkcs8().to_vec());
                     if !trust.begin_rotation(der, key, issuer.base(seat.manager.store())) {
                         return Err(Failure::Invalid(
-                            "two root certificates are being replaced already, and nodes hang on them \
-                             still: wait until these are back (skep node ls), or remove them from the \
+                            "earlier CA rotations are in progress, and some nodes still use an old \
+                             root: wait until they reconnect (skep node ls), or remove them from the \
                              swarm"
                                 .to_owned(),
                         ));

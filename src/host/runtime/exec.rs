@@ -308,8 +308,7 @@ fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
             Err(ExecError::Runc(why))
         }
         other => {
-            Err(RuntimeError::Shim(format!("of a new process said {other}, which is no word"))
-                .into())
+            Err(RuntimeError::Shim(format!("of an exec sent the unknown status {other}")).into())
         }
     }
 }

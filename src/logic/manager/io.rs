@@ -393,7 +393,7 @@ pub enum CommandError {
     },
     /// Leadership was lost with the change in flight, so the outcome is unknown. Retrying with the
     /// same request id is safe; 503.
-    #[error("the managers lost their leader while the change was under way; look, or try again")]
+    #[error("the leader was lost; the change may have been applied, so check before retrying")]
     Unavailable,
     /// A node cannot be changed or removed in the state that it is in; 500 or 400 as in swarm.
     #[error("{0}")]
