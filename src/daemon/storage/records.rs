@@ -221,15 +221,15 @@ mod tests {
         written.write(&data).unwrap();
         let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let lines: Vec<String> = std::fs::read(&path).unwrap().chunks(32).map(line).collect();
-        let now = expect_file!["../../tests/data/wire/task-record-3.hex"];
+        let now = expect_file!["../../../tests/data/wire/task-record-3.hex"];
         now.assert_eq(&(lines.join("\n") + "\n"));
         assert_eq!(TaskRecord::read(&data, id).unwrap(), Some(written));
 
         let v2 = record(sample::task_v2(), vec![sample::network_v2()], Some(3));
         let v1 = record(sample::task_v1(), Vec::new(), None);
         for (file, expected) in [
-            (expect_file!["../../tests/data/wire/task-record-2.hex"], v2),
-            (expect_file!["../../tests/data/wire/task-record-1.hex"], v1),
+            (expect_file!["../../../tests/data/wire/task-record-2.hex"], v2),
+            (expect_file!["../../../tests/data/wire/task-record-1.hex"], v1),
         ] {
             std::fs::write(&path, bytes_of(&file)).unwrap();
             assert_eq!(TaskRecord::read(&data, id).unwrap(), Some(expected));
@@ -246,7 +246,7 @@ mod tests {
         write_fence(&data, fence).unwrap();
         let bytes = std::fs::read(fence_path(&data)).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_file!["../../tests/data/wire/worker-fence-1.hex"].assert_eq(&(hex + "\n"));
+        expect_file!["../../../tests/data/wire/worker-fence-1.hex"].assert_eq(&(hex + "\n"));
         assert_eq!(read_fence(&data).unwrap(), fence);
         remove_fence(&data).unwrap();
         remove_fence(&data).unwrap();
