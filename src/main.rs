@@ -1,4 +1,4 @@
-//! Picks the face of the one binary: command line, daemon, proxy, shim, init or hello.
+//! Entry point. Dispatches to the CLI, daemon, proxy, shim, container init or hello server.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write as _;
@@ -31,7 +31,7 @@ compile_error!(
 static HEAP: Heap = Heap::new();
 
 fn main() -> ExitCode {
-    // Before anything else: these two come up once for each container.
+    // Dispatch init and the shim first, because they start once per container.
     let mut raw = std::env::args_os();
     let name = raw.next().unwrap_or_default();
     if Path::new(&name).file_name().is_some_and(|name| name == "docker-init") {
@@ -79,11 +79,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// What the faces are that nobody starts by hand.
+/// Help text for the internal subcommands.
 fn usage(face: &OsStr) -> Option<&'static str> {
     match face.to_str()? {
         "shim" => Some(
-            "Usage:  skep shim FOLDER
+            "Usage:  skep shim DIRECTORY
 
 Record a container's logs and exit status. Only the daemon runs this, once for each container.
 ",
@@ -91,7 +91,7 @@ Record a container's logs and exit status. Only the daemon runs this, once for e
         "hello" => Some(
             "Usage:  skep hello
 
-Be the web server of the image skep/hello: tells on every path who answers.
+Run the web server of the skep/hello image, which responds to every request with its hostname.
 
 Environment:
   PORT   Port to listen on (default 80)
@@ -114,7 +114,7 @@ fn run_daemon(args: Vec<String>) -> ExitCode {
 
 fn start_daemon(options: &StartOptions) -> Result<(), String> {
     let exe = std::env::current_exe()
-        .map_err(|err| format!("cannot tell which program this is: {err}"))?;
+        .map_err(|err| format!("cannot find the current executable: {err}"))?;
     let options = DaemonOptions {
         exe,
         host: options.host.clone(),
@@ -124,7 +124,7 @@ fn start_daemon(options: &StartOptions) -> Result<(), String> {
     start::start_daemon(&options).map_err(|err| chain::text(&err))
 }
 
-/// Of who joins, `advertise` is `None`: that, and an interface's address, may come later.
+/// `advertise` is `None` for a join, where the addresses may only become available later.
 fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), String> {
     if advertise.is_none() && address::without_address(listen).is_some() {
         return Ok(());
@@ -156,10 +156,10 @@ fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
     let Upgraded { old, new } = done;
     let mut message = match daemon {
         Some(_) => {
-            format!("skep {new} runs in the place of {old}; containers and connections went on.")
+            format!("skep {new} replaced {old}; containers and connections kept running.")
         }
         None => {
-            format!("skep {new} is in the place of {old}; no daemon runs (start it: skep init).")
+            format!("skep {new} replaced {old}; no daemon is running (start it: skep init).")
         }
     };
     if file != program && is_packaged(&program) {
@@ -188,7 +188,7 @@ fn uninstall(data_root: &Path) -> Result<String, String> {
     Ok(match binary {
         Binary::Removed => "skep is removed from this machine.".to_owned(),
         Binary::InUse => format!(
-            "This daemon is removed; {program} stays, because another one is started from it."
+            "This daemon is removed; {program} is kept because another daemon uses it."
         ),
         Binary::Packaged => format!(
             "The daemon and its data are removed. To remove {program}, run: apt remove skep"
@@ -196,7 +196,7 @@ fn uninstall(data_root: &Path) -> Result<String, String> {
     })
 }
 
-/// The daemon with this data root, where one runs, and the program that is installed.
+/// Returns the running daemon with this data root, if any, and the path of the installed binary.
 fn installed(data_root: &Path) -> Result<(Option<Running>, PathBuf), String> {
     let exec_root = |words: &[String]| {
         let options = Options::parse(words.get(1..).unwrap_or_default());
@@ -206,7 +206,7 @@ fn installed(data_root: &Path) -> Result<(Option<Running>, PathBuf), String> {
     let program = match &daemon {
         Some(daemon) => daemon.program.clone(),
         None => std::env::current_exe()
-            .map_err(|err| format!("cannot tell which program this is: {err}"))?,
+            .map_err(|err| format!("cannot find the current executable: {err}"))?,
     };
     Ok((daemon, program))
 }

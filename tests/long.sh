@@ -29,7 +29,7 @@ stage_kills() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo test --quiet --test it -- --nocapture survival::
+    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo test --quiet --test it -- --nocapture crash_recovery::
   done
 }
 
@@ -39,7 +39,7 @@ stage_faults() {
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
     SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) FAULT_ROUNDS=${FAULT_ROUNDS:-40} STOP_SECONDS=30 STORM=20 \
-      cargo test --quiet --test it -- --nocapture cluster::faults:: cluster::still::
+      cargo test --quiet --test it -- --nocapture cluster::faults:: cluster::transient_faults::
   done
 }
 
@@ -51,7 +51,7 @@ stage_mesh() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    TIME_BUDGETS=1 cargo test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::names::
+    TIME_BUDGETS=1 cargo test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::discovery::
   done
 }
 

@@ -8,7 +8,7 @@
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::unwrap_used,
-    reason = "the test reads the tree; what it cannot read fails it"
+    reason = "test: reads the source tree and panics on errors"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,7 +131,7 @@ fn edges(tree: &Tree) -> Vec<String> {
     for (path, text) in rust_files(tree) {
         let Some(from) = module(path) else { continue };
         let Some((_, allowed)) = known(from) else {
-            wrong.push(format!("{path}: module {from} is not in the table of edges"));
+            wrong.push(format!("{path}: module {from} is not in the dependency table"));
             continue;
         };
         let code = rust::code_of(text);
@@ -144,7 +144,7 @@ fn edges(tree: &Tree) -> Vec<String> {
         for (line, name) in named {
             let top = name.split("::").next().unwrap_or("");
             if top != from && known(top).is_some() && !allowed.contains(&top) {
-                wrong.push(format!("{path}:{line}: {from} must not name {top}"));
+                wrong.push(format!("{path}:{line}: {from} must not use {top}"));
             }
         }
     }
@@ -186,7 +186,7 @@ fn module_docs(tree: &Tree) -> Vec<String> {
             let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or("");
             !first.starts_with("//! ") && !first.starts_with("#![doc = include_str!")
         })
-        .map(|(path, _)| format!("{path}: does not begin with //! and what it is"))
+        .map(|(path, _)| format!("{path}: missing module doc comment (//!)"))
         .collect()
 }
 
@@ -208,7 +208,7 @@ fn unfinished(tree: &Tree) -> Vec<String> {
                 wrong.push(format!("{path}:{number}: {name}"));
             }
             if line.contains("super::super") {
-                wrong.push(format!("{path}:{number}: climbs twice; name it from crate::"));
+                wrong.push(format!("{path}:{number}: nested super; use a crate:: path"));
             }
         }
         for (number, line) in text.lines().enumerate() {
@@ -234,7 +234,7 @@ fn facades(tree: &Tree) -> Vec<String> {
                 wrong.push(format!("{path}:{line}: {word} outside host/gossip"));
             }
             if own && word == "skep" {
-                wrong.push(format!("{path}:{line}: a facade must not name {word}"));
+                wrong.push(format!("{path}:{line}: a facade must not use {word}"));
             }
         }
         if own && path.ends_with("/lib.rs") && !code.contains("#![forbid(unsafe_code)]") {
@@ -249,7 +249,7 @@ fn top_level(tree: &Tree) -> Vec<String> {
     let tops: BTreeSet<&str> = tree.keys().filter_map(|path| path.split('/').next()).collect();
     tops.into_iter()
         .filter(|name| !name.starts_with('.') && !TOP.contains(name))
-        .map(|name| format!("{name}: does not belong at the top"))
+        .map(|name| format!("{name}: unexpected top-level entry"))
         .collect()
 }
 
@@ -267,7 +267,7 @@ fn lock_file(tree: &Tree) -> Vec<String> {
         };
         let name = value("name").unwrap_or("");
         if BANNED_CRATES.contains(&name) {
-            wrong.push(format!("Cargo.lock: {name} must not come in"));
+            wrong.push(format!("Cargo.lock: {name} is banned"));
         }
         if name.starts_with("tokio") && value("source").is_some() {
             wrong.push(format!("Cargo.lock: {name} comes from a registry"));

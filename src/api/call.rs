@@ -131,7 +131,7 @@ pub fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
 
 impl std::fmt::Debug for Call<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Call({} {})", self.method, self.path)
+        write!(f, "ApiRequest({} {})", self.method, self.path)
     }
 }
 

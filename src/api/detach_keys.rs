@@ -75,9 +75,9 @@ mod tests {
 
     #[test]
     fn sequence_is_detected_across_chunk_boundaries() {
-        let mut keys = DetachKeys::parse("").expect("the default");
+        let mut keys = DetachKeys::parse("").expect("the default keys are valid");
         assert_eq!(keys.look(b"ab\x10"), (b"ab".to_vec(), false), "held back");
-        assert_eq!(keys.look(b"c"), (b"\x10c".to_vec(), false), "they were others");
+        assert_eq!(keys.look(b"c"), (b"\x10c".to_vec(), false), "a partial match is flushed");
         assert_eq!(keys.look(b"\x10\x10\x11rest"), (b"\x10".to_vec(), true));
         assert_eq!(keys.look(b"\x11"), (b"\x11".to_vec(), false));
     }

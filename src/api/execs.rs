@@ -93,14 +93,14 @@ impl Execs {
         DetachKeys::parse(&wanted.detach_keys)?;
         let mut bytes = [0; 32];
         getrandom::fill(&mut bytes)
-            .map_err(|error| ApiError::new(500, format!("making an id: {error}")))?;
+            .map_err(|error| ApiError::new(500, format!("cannot generate an exec ID: {error}")))?;
         let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let mut known = self.known();
         if known.len() >= EXECS_MAX {
             known.iter_mut().for_each(Exec::look);
             let idle =
                 known.iter().position(|exec| matches!(exec.stage, Stage::Made | Stage::Ended(_)));
-            let full = || ApiError::new(503, format!("{EXECS_MAX} processes run in containers"));
+            let full = || ApiError::new(503, format!("too many running execs (max {EXECS_MAX})"));
             known.remove(idle.ok_or_else(full)?);
         }
         known.push_back(Exec {
@@ -169,7 +169,7 @@ impl Execs {
             control.ok_or_else(|| ApiError::new(409, format!("exec {id} is not running")))?;
         drop(known);
         if control.try_send(ExecWord::Resize(Window { rows, cols })).is_err() {
-            log::debug!("exec {id}: sizes come faster than they are told");
+            log::debug!("exec {id}: resize dropped, the control channel is full or closed");
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl Execs {
 }
 
 impl Exec {
-    /// Updates the stage if the process has exited.
+    /// Updates the state if the process has exited.
     fn look(&mut self) {
         let status = match &self.stage {
             // The client's connection closed before an exit code arrived.
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(kept(ExecWord::Exited(7)), (false, Some(7)));
         assert!(!kept(ExecWord::Failed(ExecFailure::Runtime("no".to_owned()))).0);
         let broken = ExecWord::Failed(ExecFailure::Node("is not available".to_owned()));
-        assert_eq!(kept(broken), (false, None), "nobody knows how it is");
+        assert_eq!(kept(broken), (false, None), "the exit code is unknown");
     }
 
     #[test]

@@ -78,7 +78,7 @@ mod tests {
         };
         let id = |typed: &str| find("service", typed, candidates()).map(|object| object.0);
         assert_eq!(id("abc1"), Ok("abc1"));
-        assert_eq!(id("abc"), Ok("abd2"), "a whole name wins over a beginning");
+        assert_eq!(id("abc"), Ok("abd2"), "an exact name wins over an ID prefix");
         assert_eq!(id("abd"), Ok("abd2"));
         assert_eq!(id("we"), Err(ApiError::not_found("service we not found")));
         assert_eq!(id(""), Err(ApiError::not_found("service  not found")));

@@ -71,7 +71,7 @@ pub enum StartError {
     #[error("setting up the API server at {path}")]
     Internal { path: PathBuf, source: io::Error },
     /// Spawning a thread failed.
-    #[error("starting a thread of the API")]
+    #[error("starting an API thread")]
     Thread(#[source] io::Error),
 }
 

@@ -46,7 +46,7 @@ impl Reply {
                 body.push(b'\n');
                 Self::Whole { status, content_type: JSON, headers: Vec::new(), body }
             }
-            Err(error) => Self::error(&ApiError::new(500, format!("encoding the answer: {error}"))),
+            Err(error) => Self::error(&ApiError::new(500, format!("encoding the response: {error}"))),
         }
     }
 
@@ -140,7 +140,7 @@ impl StreamWriter {
     /// connection.
     ///
     /// # Errors
-    /// When the client is gone.
+    /// If the client disconnected.
     pub fn begin(
         mut inner: Box<dyn Write + Send>,
         content_type: &str,
@@ -159,7 +159,7 @@ impl StreamWriter {
     /// Sends the terminating chunk. Without it, the client treats the body as truncated.
     ///
     /// # Errors
-    /// When the client is gone.
+    /// If the client disconnected.
     pub fn finish(mut self) -> io::Result<()> {
         if self.chunked {
             self.inner.write_all(b"0\r\n\r\n")?;
@@ -170,7 +170,7 @@ impl StreamWriter {
     /// Sends one JSON value and a line end.
     ///
     /// # Errors
-    /// When the client is gone.
+    /// If the client disconnected.
     pub fn line<T: Serialize>(&mut self, value: &T) -> io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
         text.extend(b"\r\n");
@@ -211,7 +211,7 @@ impl std::fmt::Debug for Reply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Whole { status, body, .. } => {
-                write!(f, "Whole({status}, {:?})", String::from_utf8_lossy(body))
+                write!(f, "Buffered({status}, {:?})", String::from_utf8_lossy(body))
             }
             Self::Stream { content_type, .. } => write!(f, "Stream({content_type})"),
         }

@@ -158,7 +158,7 @@ fn serve(api: &Arc<Api>, mut request: Request) {
         Reply::error(&error)
     });
     if let Err(error) = send(request, reply, chunked) {
-        log::debug!("API: {method} {url}: the client is gone: {error}");
+        log::debug!("API: {method} {url}: client disconnected: {error}");
     }
 }
 
@@ -183,7 +183,7 @@ fn send(request: Request, reply: Reply, chunked: bool) -> io::Result<()> {
             for (name, value) in common.chain(typed) {
                 match Header::from_bytes(name, value) {
                     Ok(header) => response.add_header(header),
-                    Err(()) => log::warn!("the header {name} cannot be sent"),
+                    Err(()) => log::warn!("cannot send invalid header {name}"),
                 }
             }
             request.respond(response)

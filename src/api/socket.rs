@@ -40,7 +40,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 pub(super) fn listen_for_clients(path: &Path, group: &str) -> io::Result<UnixListener> {
     match UnixStream::connect(path) {
         Ok(_answered) => {
-            let text = "another daemon answers there; stop it or choose another --host";
+            let text = "another daemon is listening there; stop it or choose another --host";
             return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

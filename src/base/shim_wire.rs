@@ -120,10 +120,10 @@ pub enum Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadBytes {
     /// Too short, wrong magic, inconsistent length or unknown kind.
-    #[error("not a message of the shim's protocol")]
+    #[error("malformed shim protocol message")]
     Packet,
     /// A version this program does not know.
-    #[error("version {0} of the shim's protocol is not known")]
+    #[error("unknown shim protocol version {0}")]
     Version(u8),
     /// A record with a wrong magic, length or checksum.
     #[error("damaged exit record")]

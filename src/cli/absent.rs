@@ -71,12 +71,12 @@ const ABSENT_FLAGS: [(&str, &[&str]); 5] = [
     ),
 ];
 
-/// Whether Docker has this flag of the command `at`, and this program does not.
+/// Whether Docker has this flag of the command `path`, and this program does not.
 pub fn is_absent_flag(at: &str, name: &str) -> bool {
     ABSENT_FLAGS.iter().any(|(command, names)| at.ends_with(command) && names.contains(&name))
 }
 
-/// Whether Docker has this command in the group `at`, and this program does not.
+/// Whether Docker has this command in the group `path`, and this program does not.
 pub fn is_absent(at: &str, word: &str) -> bool {
     ABSENT.iter().any(|(group, words)| *group == at && words.contains(&word))
 }

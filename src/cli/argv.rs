@@ -21,7 +21,7 @@ pub struct Invocation {
     pub args: Vec<String>,
 }
 
-/// Why no command runs.
+/// Why parsing ended without a command to run.
 #[derive(Debug)]
 pub enum Stop {
     /// `--help` was requested.
@@ -289,7 +289,7 @@ impl Flags {
                 return Err(Stop::Version);
             }
             if absent::is_absent_flag(&place.path, name) {
-                let why = format!("--{name} is a flag of Docker that skep does not have yet");
+                let why = format!("--{name} is a Docker flag that skep does not support yet");
                 return Err(Stop::Flag(clone(place), why, None));
             }
             let near = nearest::nearest(name, flags().map(bare));

@@ -37,7 +37,7 @@ impl<R: Read> Body<R> {
 
     /// Consumes the previous chunk's line ending and reads the next chunk's size.
     fn next_chunk(&mut self, first: bool) -> io::Result<u64> {
-        let bad = || io::Error::new(io::ErrorKind::InvalidData, "bad chunk in the answer");
+        let bad = || io::Error::new(io::ErrorKind::InvalidData, "invalid chunk in the response");
         let mut line = String::new();
         if !first {
             self.line(&mut line)?;

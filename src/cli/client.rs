@@ -316,7 +316,7 @@ fn read_answer(mut socket: UnixStream, request: &str) -> Result<Answer, CliError
                 return Ok(Answer { status, body, request: request.to_owned() });
             }
             Ok(httparse::Status::Partial) if head.len() > HEAD_BYTES_MAX => {
-                return Err(bad("its head is too long"));
+                return Err(bad("the headers are too large"));
             }
             Ok(httparse::Status::Partial) => {}
             Err(error) => return Err(bad(&error.to_string())),
@@ -355,7 +355,7 @@ impl Answer {
             .read_to_string(&mut text)
             .map_err(|source| CliError::Connection { request: self.request.clone(), source })?;
         if read as u64 > BODY_BYTES_MAX {
-            let why = format!("it is longer than {BODY_BYTES_MAX} bytes");
+            let why = format!("the body exceeds {BODY_BYTES_MAX} bytes");
             return Err(CliError::BadAnswer { request: self.request.clone(), why });
         }
         Ok(text)

@@ -36,14 +36,14 @@ pub enum CliError {
         source: io::Error,
     },
     /// The response is not valid HTTP or has unexpected content.
-    #[error("the daemon's answer to {request} cannot be read: {why}")]
+    #[error("invalid response from the daemon to {request}: {why}")]
     BadAnswer {
         /// Method and path.
         request: String,
         why: String,
     },
     /// The response is not valid JSON.
-    #[error("the daemon's answer is not JSON: {0}")]
+    #[error("the daemon's response is not valid JSON: {0}")]
     BadJson(#[source] serde_json::Error),
     /// A `--format` template failed to parse or execute.
     #[error(transparent)]
@@ -95,7 +95,7 @@ fn how_to_start(host: &str) -> &'static str {
         "Start it with 'sudo systemctl start skep' (without systemd: 'sudo skep daemon' and its \
          usual options)"
     } else {
-        "Start it and make this machine a swarm with 'sudo skep init'"
+        "Start it and create a swarm with 'sudo skep init'"
     }
 }
 

@@ -79,7 +79,7 @@ fn talk(args: &Exec, ctx: &mut Context, path: &str, start: &ExecStart) -> Result
         reads: args.interactive,
         sizes,
     };
-    let thread = std::thread::Builder::new().name("typing".to_owned());
+    let thread = std::thread::Builder::new().name("exec-input".to_owned());
     thread.spawn(move || typing.run()).map_err(CliError::Input)?;
     let heard = if args.tty { copy(&mut said, ctx) } else { frames(&mut said, ctx) };
     drop(raw);

@@ -131,7 +131,7 @@ fn read(text: &str) -> Result<Join, Problem> {
             Err(whole_file("it names another file"))
         }
         Ok(Command::Join(join)) => Ok(join),
-        Ok(_) => Err(whole_file("it holds no arguments of a join")),
+        Ok(_) => Err(whole_file("it contains no join arguments")),
         Err(exit) => Err(whole_file(exit.output.trim_end())),
     }
 }

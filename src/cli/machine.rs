@@ -53,7 +53,7 @@ pub fn check_before_start(
     }
     ctx.error(table(wrong.iter().copied()).trim_end())?;
     if wrong.iter().any(|it| it.verdict == Needed::MISSING) {
-        return Err(plain("this machine lacks what skep needs; nothing was changed"));
+        return Err(plain("this host does not meet skep's requirements; nothing was changed"));
     }
     Ok(())
 }
@@ -108,13 +108,13 @@ pub fn uninstall(args: &Uninstall, ctx: &mut Context, hooks: &Hooks) -> Result<(
         && Path::new(&info.docker_root_dir) != root
     {
         return Err(plain(format!(
-            "the daemon that answers has its data in {}: name both, with -H and --data-root",
+            "the running daemon uses the data root {}: pass matching -H and --data-root",
             info.docker_root_dir
         )));
     }
     let warning = format!(
         "WARNING! This will remove:\n  - this node from its swarm, and all its containers\n  - all \
-         images and volumes, and everything else of skep in {}\n  - the program itself and its units",
+         images and volumes, and all other skep data in {}\n  - the skep binary and its systemd units",
         root.display()
     );
     if !args.force && !confirmed(ctx, &warning)? {
@@ -123,8 +123,8 @@ pub fn uninstall(args: &Uninstall, ctx: &mut Context, hooks: &Hooks) -> Result<(
     // A daemon that cannot start, for example without runc, cannot leave either.
     if args.force && !runs && root.join("node/identity").exists() {
         ctx.error(
-            "The daemon does not run, so the swarm is not told that this node is gone: remove it there \
-             (skep node rm)",
+            "The daemon is not running, so this node cannot leave the swarm: remove it on a \
+             manager (skep node rm)",
         )?;
     } else if !leave(args.force, &root, ctx)? {
         return Ok(());

@@ -273,7 +273,7 @@ fn explain(stop: &Stop, columns: usize) -> (String, u8) {
         }
         Stop::Rule(why) => (why.clone(), 1),
         Stop::Absent(command) => {
-            (format!("skep: '{command}' is a command of Docker that skep does not have yet"), 1)
+            (format!("skep: '{command}' is a Docker command that skep does not support yet"), 1)
         }
         Stop::Count(place, why) => {
             let (command, usage) = (help::command(place), help::usage(place));

@@ -67,6 +67,6 @@ mod tests {
         assert_eq!(text, "\r\x1b[2KSending 3kB/4kB\r\x1b[2K");
         let mut screen = Vec::new();
         io::copy(&mut Sending::new(&[7u8; 9][..], &mut screen, None), &mut io::sink()).unwrap();
-        assert!(screen.is_empty(), "what is quick needs no line");
+        assert!(screen.is_empty(), "a fast upload draws no progress line");
     }
 }

@@ -119,8 +119,8 @@ pub fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
     let line = join_line(ctx, "worker")?;
     if !named && line.as_ref().is_some_and(|line| line.contains(" 127.0.0.1:")) {
         ctx.print(
-            "\nThis machine has no network yet. Once it has, `skep join-token worker` prints the command that \
-             adds another one.\n",
+            "\nThis host has no network address yet. Once it has one, run \
+             `skep join-token worker` to add more nodes.\n",
         )?;
     } else if let Some(line) = line {
         ctx.print(&format!(
@@ -133,7 +133,7 @@ pub fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
         super::unlock::show_key(ctx)?;
     }
     ctx.print(
-        "\nTo run a first service, which answers on port 80 of this machine:\n\n    \
+        "\nTo run a first service, published on port 80 of this host:\n\n    \
          skep service create --name website --publish 80:80 skep/hello\n\n",
     )
 }
@@ -175,7 +175,7 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
     let token = match (args.token, args.token_file) {
-        (Some(_), Some(_)) => return Err(plain("name the token or its file, not both")),
+        (Some(_), Some(_)) => return Err(plain("--token and --token-file are mutually exclusive")),
         (Some(token), None) => token,
         (None, Some(path)) => {
             let text = super::text_input::read(&path, TOKEN_FILE_BYTES_MAX, |_| false)
@@ -210,7 +210,7 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
             {
                 let text = error.to_string();
                 if told.as_ref() != Some(&text) {
-                    ctx.error(&format!("{text}\nTrying again until it works."))?;
+                    ctx.error(&format!("{text}\nRetrying until the join succeeds."))?;
                     told = Some(text);
                 }
                 std::thread::sleep(RETRY_WAIT);

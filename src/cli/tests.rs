@@ -142,11 +142,11 @@ const TYPED: &[(&[&str], &str)] = &[
     (&["update", "--autolock"], "update --autolock true --"),
     (
         &["compose", "up", "-d"],
-        "skep: 'skep compose' is a command of Docker that skep does not have yet",
+        "skep: 'skep compose' is a Docker command that skep does not support yet",
     ),
     (
         &["plugin", "--help"],
-        "skep: 'skep plugin' is a command of Docker that skep does not have yet",
+        "skep: 'skep plugin' is a Docker command that skep does not support yet",
     ),
     (&["swarm", "unlock-key", "x"], "\"skep swarm unlock-key\" accepts no arguments."),
     (&["srevice"], "skep: unknown command: skep srevice"),

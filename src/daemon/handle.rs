@@ -233,7 +233,7 @@ pub enum Failure {
     #[error("{0}")]
     JoinRefused(String),
     /// A join is in progress; 503.
-    #[error("This node joins a swarm just now: wait for that, or stop the daemon to give it up")]
+    #[error("This node is already joining a swarm: wait for the join, or stop the daemon to cancel it")]
     Joining,
     /// Docker's text for a second `init`; 503.
     #[error(
@@ -300,7 +300,7 @@ impl Handle {
         match self.command(Command::Read)? {
             Reply::View(view) => Ok(view),
             Reply::Created { .. } | Reply::Done => {
-                Err(Failure::Host("the manager answered a read with something else".to_owned()))
+                Err(Failure::Host("unexpected response from the manager to a read".to_owned()))
             }
         }
     }
@@ -541,7 +541,7 @@ impl Handle {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
                 return Err(Failure::Refused(CommandError::Busy(
-                    "the daemon is busy: too many requests wait, try again".to_owned(),
+                    "the daemon is busy: too many pending requests, try again".to_owned(),
                 )));
             }
             Err(TrySendError::Closed(_)) => return Err(Failure::Stopping),

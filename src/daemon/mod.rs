@@ -123,7 +123,7 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     });
     let socket = options.socket().map_err(Fatal::told)?;
     let mut identity = Identity::read(&options.data_root)
-        .map_err(|err| Fatal::new("cannot tell whether this node is in a swarm", err))?;
+        .map_err(|err| Fatal::new("cannot read the node identity", err))?;
     if identity.as_ref().is_none_or(|identity| identity.leaving) {
         host.sweep(identity.is_some())?;
         identity = None;
@@ -146,7 +146,7 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     if let Some(stop) = api {
         stop();
     }
-    log::info!("stopped; containers and published ports go on");
+    log::info!("stopped; containers and published ports keep running");
     Ok(())
 }
 
@@ -214,7 +214,7 @@ async fn begin(
     };
     let started = match found.map_err(|err| Fatal::new("cannot read the keys of this node", err)) {
         Ok(Found::Locked(locked)) if entry.is_none() => return Ok(Begun::Locked(locked)),
-        Ok(Found::Locked(_)) => Err(Fatal::told("the keys of another swarm are in the way")),
+        Ok(Found::Locked(_)) => Err(Fatal::told("found locked keys from another swarm")),
         Ok(Found::Open(vault)) => Host::start_node(host, known, shared, vault),
         Err(fatal) => Err(fatal),
     };
@@ -291,7 +291,7 @@ async fn lives(
             }
             Ended::Broken(reason) => {
                 node.stop();
-                return Err(Fatal::told(format!("{reason} (containers go on)")));
+                return Err(Fatal::told(format!("{reason} (containers keep running)")));
             }
             Ended::Leave => {
                 event_loop::publish(shared, SwarmState::Inactive);

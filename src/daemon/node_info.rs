@@ -130,7 +130,7 @@ fn devices(root: &Path) -> Vec<String> {
     if let Some(first) = left.first() {
         SAID.call_once(|| {
             log::warn!(
-                "this machine has more devices than a node tells of: services may not find {} of them, as {first}",
+                "too many devices to report: services may not find {} of them, such as {first}",
                 left.len()
             );
         });
@@ -220,7 +220,7 @@ mod tests {
         assert!(found.is_sorted() && found.len() <= DEVICES_MAX);
         assert!(devices(Path::new("/proc/self/fdinfo")).is_empty());
         let mut all = Devices::default();
-        assert!(all.walk(Path::new("/"), 2), "the folder /dev holds devices");
+        assert!(all.walk(Path::new("/"), 2), "/dev contains devices");
         assert!(all.found.contains("/dev") && all.found.contains("/dev/null"));
         assert!(!Devices::default().walk(Path::new("/"), 1), "they are too deep");
     }

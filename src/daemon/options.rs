@@ -1,4 +1,4 @@
-//! The daemon's own command line.
+//! Command-line options of `skep daemon`.
 
 use std::path::PathBuf;
 
@@ -8,36 +8,36 @@ use crate::base::{chain, nearest};
 use crate::host::images;
 use crate::model::resource::Generic;
 
-/// Where state lives that must survive a reboot.
+/// Default directory for persistent state.
 pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
-/// Where state lives that must not.
+/// Default directory for runtime state, which must not survive a reboot.
 pub const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 
-/// Bytes of a node's generic resources: what it says of itself has to fit one message.
+/// Maximum size of a node's generic resources; the node description must fit in one message.
 const GENERIC_BYTES_MAX: usize = 16 << 10;
 
 /// Run a node's daemon in the foreground. systemd or `skep init` start it; it needs root.
 #[derive(FromArgs, ArgsInfo, Clone, Debug, PartialEq, Eq)]
 #[argh(name = "skep daemon")]
 pub struct Options {
-    /// state that survives a reboot (default /var/lib/skep)
+    /// directory for persistent state (default /var/lib/skep)
     #[argh(option, default = "PathBuf::from(DATA_ROOT_DEFAULT)")]
     pub data_root: PathBuf,
-    /// sockets, pids and mounts (default /run/skep)
+    /// directory for sockets, PID files and mounts (default /run/skep)
     #[argh(option, default = "PathBuf::from(EXEC_ROOT_DEFAULT)")]
     pub exec_root: PathBuf,
     /// socket of the API (default unix://EXEC_ROOT/skep.sock)
     #[argh(option, short = 'H')]
     pub host: Option<String>,
-    /// registry HOST[:PORT] that is spoken to by HTTP; may be repeated
+    /// registry HOST[:PORT] to access over plain HTTP; may be repeated
     #[argh(option)]
     pub insecure_registry: Vec<String>,
-    /// file of PEM certificates that registries may be signed by, besides the system's
+    /// PEM file of CA certificates to trust for registries, in addition to the system's
     #[argh(option)]
     pub registry_ca: Option<PathBuf>,
-    /// let this machine route between its other interfaces (for Docker or a VPN) although it was skep
-    /// that enabled IP forwarding
+    /// let this host route between its other interfaces (for Docker or a VPN) even if skep enabled
+    /// IP forwarding
     #[argh(switch)]
     pub ip_forward_no_drop: bool,
     /// label KEY=VALUE of this node's engine; may be repeated
@@ -46,20 +46,20 @@ pub struct Options {
     /// resource KIND=COUNT or KIND=NAME that services can reserve here; may be repeated
     #[argh(option)]
     pub node_generic_resource: Vec<String>,
-    /// a file of seconds that the wall clock is wrong by (for tests)
+    /// file with an offset in seconds for the wall clock (for tests)
     #[argh(option, hidden_help)]
     pub clock_offset: Option<PathBuf>,
-    /// end at this named point, as a crash would (for tests)
+    /// simulate a crash at this named point (for tests)
     #[argh(option, hidden_help)]
     pub failpoint: Option<String>,
 }
 
 impl Options {
-    /// Parses what stands after `skep daemon`.
+    /// Parses the arguments after `skep daemon`.
     ///
     /// # Errors
-    /// With the text to print and the exit code: 0 for `--help`, 125 for a flag that is not known, 1
-    /// for a value that cannot be used.
+    /// Returns the text to print and the exit code: 0 for `--help`, 125 for an unknown flag, 1 for
+    /// an invalid value.
     pub fn parse(args: &[String]) -> Result<Self, (String, u8)> {
         let mut words = Vec::with_capacity(args.len());
         for arg in args {
@@ -74,7 +74,7 @@ impl Options {
         for root in [&options.data_root, &options.exec_root] {
             if !root.is_absolute() {
                 let text =
-                    format!("a root folder must be an absolute path, not {}", root.display());
+                    format!("a root directory must be an absolute path, not {}", root.display());
                 return Err((text, 1));
             }
         }
@@ -83,7 +83,7 @@ impl Options {
         Ok(options)
     }
 
-    /// What would be noticed otherwise when a task or a pull needs it.
+    /// Validates values at startup that would otherwise fail only when a task or pull uses them.
     fn check_values(&self) -> Result<(), String> {
         for label in &self.label {
             if label.split_once('=').is_none_or(|(key, _)| key.trim().is_empty()) {
@@ -103,20 +103,20 @@ impl Options {
             return Err(format!("--node-generic-resource: more than {GENERIC_BYTES_MAX} bytes"));
         }
         let Some(path) = &self.registry_ca else { return Ok(()) };
-        let advice = "name a file of PEM certificates that can be read";
+        let advice = "specify a readable file of PEM certificates";
         match images::certificates(path) {
             Ok(found) if found.is_empty() => {
-                Err(format!("--registry-ca {}: no certificate is in it; {advice}", path.display()))
+                Err(format!("--registry-ca {}: no certificate found; {advice}", path.display()))
             }
             Ok(_) => Ok(()),
             Err(error) => Err(format!("--registry-ca: {}; {advice}", chain::text(&error))),
         }
     }
 
-    /// What services can reserve here besides processors and memory.
+    /// The generic resources that services can reserve on this node.
     ///
     /// # Errors
-    /// With a text for the user when one is no `KIND=VALUE`.
+    /// Returns a user-facing message if an entry is not `KIND=VALUE`.
     pub fn generic(&self) -> Result<Vec<Generic>, String> {
         Generic::parse(&self.node_generic_resource)
     }
@@ -124,7 +124,7 @@ impl Options {
     /// Path of the API's socket.
     ///
     /// # Errors
-    /// With a text for the user when the host is no unix socket.
+    /// Returns a user-facing message if the host is not a unix socket.
     pub fn socket(&self) -> Result<PathBuf, String> {
         match self.host.as_deref() {
             None => Ok(self.exec_root.join("skep.sock")),
@@ -138,7 +138,7 @@ impl Options {
     }
 }
 
-/// Refuses a flag that is not known, in Docker's words.
+/// Rejects unknown flags with Docker's error messages.
 fn check_flags(words: &[&str]) -> Result<(), String> {
     let known = || Options::get_args_info().flags.iter().filter(|flag| !flag.hidden);
     let mut rest = words.iter();
@@ -243,7 +243,7 @@ mod tests {
         let refused = || parse(&line).expect_err("no certificate").0;
         assert!(refused().contains("No such file"), "{}", refused());
         std::fs::write(&file, "no certificate").unwrap();
-        assert!(refused().contains("no certificate is in it"), "{}", refused());
+        assert!(refused().contains("no certificate found"), "{}", refused());
         let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         std::fs::write(&file, pem).unwrap();
         assert!(parse(&line).is_ok());

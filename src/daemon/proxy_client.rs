@@ -142,7 +142,7 @@ impl Plane {
                 match told {
                     ProxyRequest::Finish => return,
                     ProxyRequest::Ended(pid) if self.watched == Some(pid) => {
-                        log::warn!("the proxy (process {pid}) has ended; starting another one");
+                        log::warn!("the proxy (process {pid}) has exited; restarting it");
                         (self.watched, self.dataplane) = (None, None);
                         if self.started.elapsed() < SOUND_AFTER {
                             self.try_later();
@@ -236,7 +236,7 @@ impl Plane {
                 let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
                 while let Err(nix::errno::Errno::EINTR) = poll(&mut fds, PollTimeout::NONE) {}
                 if told.send(ProxyRequest::Ended(pid)).is_err() {
-                    log::debug!("the proxy ended after the daemon's thread for it");
+                    log::debug!("the proxy exited after the proxy client thread stopped");
                 }
             })
         });

@@ -1,4 +1,4 @@
-//! The demo's simulated machines: network namespaces, veth pairs and daemons. Creation fails if a
+//! The demo's simulated hosts: network namespaces, veth pairs and daemons. Creation fails if a
 //! name is already in use; removal is idempotent.
 
 use std::fs;
@@ -51,22 +51,22 @@ impl Machines {
         Ipv4Addr::new(10, 9, 0, machine)
     }
 
-    /// A machine's hostname, which is also its node name.
+    /// A host's hostname, which is also its node name.
     pub(super) fn host_name(machine: u8) -> String {
         format!("pi-{machine}")
     }
 
-    /// The socket of a machine's daemon, as `-H` takes it.
+    /// The socket of a host's daemon, as `-H` takes it.
     pub(super) fn socket(&self, machine: u8) -> String {
         format!("unix://{}", self.exec_root(machine).join("skep.sock").display())
     }
 
-    /// The namespace of a machine.
+    /// The namespace of a host.
     pub(super) fn netns(&self, machine: u8) -> PathBuf {
         Path::new(NETNS).join(format!("{}-{machine}", self.name))
     }
 
-    /// The namespace that connects the machines, and from which clients send requests.
+    /// The namespace that connects the hosts, and from which clients send requests.
     pub(super) fn switch(&self) -> PathBuf {
         Path::new(NETNS).join(format!("{}-switch", self.name))
     }
@@ -98,11 +98,11 @@ impl Machines {
         let ours = ours.chain([self.switch(), self.run_root(), self.data()]);
         if let Some(there) = ours.into_iter().find(|path| path.exists()) {
             let why = format!(
-                "{} is there already (remove an earlier demo: skep demo --name {} --clean)",
+                "{} already exists (remove an earlier demo: skep demo --name {} --clean)",
                 there.display(),
                 self.name
             );
-            return Err(failed("make the machines")(why));
+            return Err(failed("create the demo hosts")(why));
         }
         for folder in [Path::new(NETNS), &self.run_root(), &self.data()] {
             fs::create_dir_all(folder).map_err(failed(format!("create {}", folder.display())))?;
@@ -123,7 +123,7 @@ impl Machines {
         let netns = self.netns(machine);
         inside(&netns, loopback_up)?;
         let there = fs::File::open(&netns).map_err(failed(format!("open {}", netns.display())))?;
-        let doing = || format!("lay the cable of machine {machine}");
+        let doing = || format!("create the veth pair of host {machine}");
         let address = Self::address(machine);
         inside(&self.switch(), || {
             let mut socket = Socket::open().map_err(failed(doing()))?;
@@ -149,9 +149,9 @@ impl Machines {
         })
     }
 
-    /// Connects a machine to the switch, or disconnects it.
+    /// Connects a host to the switch, or disconnects it.
     pub(super) fn cable(&self, machine: u8, plugged: bool) -> Result<()> {
-        let doing = || format!("change the cable of machine {machine}");
+        let doing = || format!("change the link state of host {machine}");
         inside(&self.switch(), || {
             let mut socket = Socket::open().map_err(failed(doing()))?;
             let port = port(machine);
@@ -160,12 +160,12 @@ impl Machines {
                 return plug(&mut socket, &port, SWITCH, &routes).map_err(failed(doing()));
             }
             let link = socket.link(&port).map_err(failed(doing()))?;
-            let link = link.ok_or("there is none").map_err(failed(doing()))?;
+            let link = link.ok_or("interface not found").map_err(failed(doing()))?;
             socket.set_down(&link).map_err(failed(doing()))
         })
     }
 
-    /// Starts a machine's daemon and waits until it is ready.
+    /// Starts a host's daemon and waits until it is ready.
     pub(super) fn start(&self, machine: u8) -> Result<()> {
         let options = DaemonOptions {
             exe: self.exe.clone(),
@@ -177,20 +177,20 @@ impl Machines {
         inside(&self.netns(machine), || {
             unshare(CloneFlags::CLONE_NEWUTS)
                 .and_then(|()| sethostname(&name))
-                .map_err(failed(format!("name the machine {name}")))?;
+                .map_err(failed(format!("set the hostname {name}")))?;
             start::start_detached(&options).map_err(failed(format!("start the daemon of {name}")))
         })
     }
 
-    /// Signals a machine's daemon and waits for it to exit. Returns false if none is running.
+    /// Signals a host's daemon and waits for it to exit. Returns false if none is running.
     pub(super) fn end(&self, machine: u8, signal: Signal) -> Result<bool> {
         let Some(pid) = self.daemon(machine) else { return Ok(false) };
-        let doing = || format!("end the daemon of {}", Self::host_name(machine));
+        let doing = || format!("stop the daemon of {}", Self::host_name(machine));
         kill(pid, signal).map_err(failed(doing()))?;
         let begun = Instant::now();
         while self.daemon(machine) == Some(pid) {
             if begun.elapsed() > END_WAIT {
-                let why = format!("process {pid} is there after {} s", END_WAIT.as_secs());
+                let why = format!("process {pid} is still running after {} s", END_WAIT.as_secs());
                 return Err(failed(doing())(why));
             }
             thread::sleep(Duration::from_millis(20));
@@ -198,7 +198,7 @@ impl Machines {
         Ok(true)
     }
 
-    /// The process of a machine's daemon.
+    /// The process of a host's daemon.
     fn daemon(&self, machine: u8) -> Option<Pid> {
         let root = self.data_root(machine);
         let pid: i32 = fs::read_to_string(root.join("lock")).ok()?.trim().parse().ok()?;
@@ -209,7 +209,7 @@ impl Machines {
         ours.then(|| Pid::from_raw(pid))
     }
 
-    /// Removes the machines and all their resources.
+    /// Removes the hosts and all their resources.
     pub(super) fn remove(&self) -> Result<()> {
         for machine in 1..=COUNT {
             if self.daemon(machine).is_none() && self.data_root(machine).exists() {
@@ -239,7 +239,7 @@ impl Machines {
     }
 
     fn leave(&self, machine: u8) -> Result<()> {
-        let doing = || format!("let {} leave the swarm", Self::host_name(machine));
+        let doing = || format!("remove {} from the swarm", Self::host_name(machine));
         let mut command = std::process::Command::new(&self.exe);
         command.args(["-H", &self.socket(machine), "leave", "--force"]);
         let output = command.output().map_err(failed(doing()))?;
@@ -258,7 +258,7 @@ pub(super) fn inside<T: Send>(netns: &Path, work: impl FnOnce() -> Result<T> + S
         work()
     };
     let ended = thread::scope(|scope| scope.spawn(entered).join());
-    ended.unwrap_or_else(|_panic| Err(failed("work inside a namespace")("the thread ended badly")))
+    ended.unwrap_or_else(|_panic| Err(failed("run in a namespace")("the thread panicked")))
 }
 
 fn port(machine: u8) -> String {

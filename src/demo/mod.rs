@@ -1,8 +1,8 @@
 //! `skep demo`: runs a three-node swarm on one host and gives a scripted tour of it.
 //!
-//! Each machine is a network namespace running a daemon with its own hostname and root directories.
+//! Each node is a network namespace running a daemon with its own hostname and root directories.
 //! A fourth namespace connects them. The host's network is not changed. The tour runs ordinary CLI
-//! commands as child processes and prints their output. It leaves the machines running.
+//! commands as child processes and prints their output. It leaves the nodes running.
 //!
 //! Everything created is named after the demo: `/run/netns/NAME-*`, `/run/NAME`, `/var/lib/NAME`.
 //! `--clean` removes exactly that. Single-threaded, apart from a short-lived thread for each step
@@ -57,17 +57,17 @@ fn demo(name: &str, clean: bool) -> Result<()> {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(fits) {
         let why = format!("use at most {NAME_BYTES_MAX} of a-z, 0-9 and '-'");
-        return Err(failed(format!("take {name:?} as the demo's name"))(why));
+        return Err(failed(format!("use {name:?} as the demo name"))(why));
     }
     if !nix::unistd::geteuid().is_root() {
-        return Err(failed("make machines")(
+        return Err(failed("create the demo hosts")(
             "namespaces and containers need root (run: sudo skep demo)",
         ));
     }
-    let machines = Machines::new(name).map_err(failed("tell which program this is"))?;
+    let machines = Machines::new(name).map_err(failed("find the current executable"))?;
     if clean {
         machines.remove()?;
-        return say("The demo is gone: no process, no container, no file of it is left.\n");
+        return say("Removed all of the demo's processes, containers and files.\n");
     }
     machines.make()?;
     walk::walk(&machines)

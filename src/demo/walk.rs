@@ -42,7 +42,7 @@ secrets:
   password: {file: ./password.txt}
 "#;
 
-/// Runs the script on machines that are not in a swarm yet.
+/// Runs the script on hosts that are not in a swarm yet.
 pub(super) fn walk(machines: &Machines) -> Result<()> {
     let walk = Walk { machines };
     walk.form()?;
@@ -60,7 +60,7 @@ struct Walk<'a> {
 impl Walk<'_> {
     fn form(&self) -> Result<()> {
         say(
-            "# Three machines, pi-1 to pi-3, on one switch. The first makes a swarm, the others join it.\n",
+            "# Three hosts, pi-1 to pi-3, share one switch. pi-1 creates a swarm and the others join.\n",
         )?;
         let first = Machines::address(1).to_string();
         self.run(1, &["init", "--advertise-addr", &first])?;
@@ -73,7 +73,7 @@ impl Walk<'_> {
     }
 
     fn serve(&self) -> Result<()> {
-        say("\n# A service: a replica for each node, published on port 80.\n")?;
+        say("\n# Create a service with one replica per node, published on port 80.\n")?;
         self.run(
             1,
             &[
@@ -91,7 +91,7 @@ impl Walk<'_> {
         self.run(1, &["service", "ps", "website"])?;
         self.call_all()?;
         self.lose_a_container()?;
-        say("\n# More of them.\n")?;
+        say("\n# Scale the service to five replicas.\n")?;
         self.run(1, &["service", "scale", "website=5"])?;
         self.run(1, &["service", "ps", "website"])
     }
@@ -106,7 +106,7 @@ impl Walk<'_> {
         write("password.txt", "first")?;
         let file = directory.join("compose.yaml").display().to_string();
         say(&format!(
-            "\n# An application from a Compose file.\n\npi-1$ cat {file}\n{COMPOSE_FILE}"
+            "\n# Deploy a stack from a Compose file.\n\npi-1$ cat {file}\n{COMPOSE_FILE}"
         ))?;
         self.run(1, &["stack", "deploy", "-c", &file, "shop"])?;
         self.until("the stack runs", || {
@@ -128,10 +128,10 @@ impl Walk<'_> {
         let task = all.lines().next().unwrap_or_default();
         let pid = self.pid_of(task).map_err(failed(format!("find the process of task {task}")))?;
         say(&format!(
-            "\n# The process of a container is killed: another task takes its place.\n\n$ kill -9 {pid}\n"
+            "\n# Kill a container's process. The manager replaces the task.\n\n$ kill -9 {pid}\n"
         ))?;
         kill(Pid::from_raw(pid), Signal::SIGKILL).map_err(failed(format!("kill process {pid}")))?;
-        self.until("it is replaced", || {
+        self.until("the task is replaced", || {
             Ok(!self.ask(1, &words)?.contains(task) && self.homes()?.len() == 3)
         })?;
         self.run(1, &["service", "ps", "website"])
@@ -147,15 +147,15 @@ impl Walk<'_> {
         let pid = task["Status"]["ContainerStatus"]["PID"].as_i64();
         pid.and_then(|pid| i32::try_from(pid).ok())
             .filter(|pid| *pid > 1)
-            .ok_or_else(|| std::io::Error::other("the API tells none"))
+            .ok_or_else(|| std::io::Error::other("the API reports no PID"))
     }
 
     fn lose_a_node(&self) -> Result<()> {
-        say("\n# The cable of pi-3 is pulled.\n")?;
+        say("\n# Disconnect pi-3 from the network.\n")?;
         let begun = Instant::now();
         self.machines.cable(3, false)?;
         self.until("pi-3 is down", || Ok(self.count("Down")? == 1))?;
-        say(&format!("(pi-3 is seen as down after {:.1} s)\n", begun.elapsed().as_secs_f64()))?;
+        say(&format!("(pi-3 is marked down after {:.1} s)\n", begun.elapsed().as_secs_f64()))?;
         self.until("five replicas run elsewhere", || {
             let homes = self.homes()?;
             Ok(homes.len() == 5 && !homes.contains(&Machines::host_name(3)))
@@ -166,26 +166,26 @@ impl Walk<'_> {
         ))?;
         self.run(1, &["node", "ls"])?;
         self.run(1, &["service", "ps", "--filter", "desired-state=running", "website"])?;
-        say("\n# It is put in again: no replica is there twice.\n")?;
+        say("\n# Reconnect pi-3. No replica runs twice.\n")?;
         self.machines.cable(3, true)?;
         self.until("pi-3 is ready", || Ok(self.count("Ready")? == usize::from(COUNT)))?;
         self.run(1, &["service", "ls"])
     }
 
     fn lose_the_leader(&self) -> Result<()> {
-        say("\n# One manager is one too few: the others become managers as well.\n")?;
+        say("\n# A single manager tolerates no failure, so promote the other two nodes.\n")?;
         self.run(1, &["node", "promote", "pi-2", "pi-3"])?;
         self.until("all managers are reachable", || {
             let all = self.ask(1, &["node", "ls", "--format", "{{.ManagerStatus}}"])?;
             Ok(all.lines().filter(|line| *line == "Leader" || *line == "Reachable").count() == 3)
         })?;
         say(
-            "\n# kill -9 of the daemon on pi-1, the leader. Its containers go on; another one leads.\n",
+            "\n# kill -9 the leader's daemon on pi-1. Its containers keep running; a new leader is elected.\n",
         )?;
         self.machines.end(1, Signal::SIGKILL)?;
         let begun = Instant::now();
         self.run(2, &["service", "scale", "--detach", "website=6"])?;
-        say(&format!("(taken after {:.1} s)\n", begun.elapsed().as_secs_f64()))?;
+        say(&format!("(accepted after {:.1} s)\n", begun.elapsed().as_secs_f64()))?;
         self.until("six replicas run", || Ok(self.homes()?.len() == 6))?;
         self.machines.start(1)?;
         self.until("pi-1 is back", || Ok(self.count("Ready")? == usize::from(COUNT)))?;
@@ -197,10 +197,10 @@ impl Walk<'_> {
         let name = self.machines.name();
         say(&format!(
             "
-The machines are running.
-  look around:  export SKEP_HOST={socket}
+The demo nodes are still running.
+  explore:  export SKEP_HOST={socket}
                 skep node ls; skep service ps website; skep service logs website
-  be a client:  ip netns exec {name}-switch curl http://{address}/
+  send a GET:  ip netns exec {name}-switch curl http://{address}/
   stop them:    skep demo --name {name} --clean
 ",
             socket = self.machines.socket(1),
@@ -208,7 +208,7 @@ The machines are running.
         ))
     }
 
-    /// Prints a command and runs it on a machine, showing its output.
+    /// Prints a command and runs it on a host, showing its output.
     fn run(&self, machine: u8, words: &[&str]) -> Result<()> {
         let name = Machines::host_name(machine);
         say(&format!("\n{name}$ skep {}\n", words.join(" ")))?;
@@ -217,8 +217,8 @@ The machines are running.
         if status.success() {
             return Ok(());
         }
-        Err(failed(format!("go on after skep {}", words.join(" ")))(format!(
-            "it ended with {status}"
+        Err(failed(format!("continue after skep {}", words.join(" ")))(format!(
+            "the command failed with {status}"
         )))
     }
 
@@ -250,7 +250,7 @@ The machines are running.
         Ok(self.ask(machine, &["info", "--format", "{{.Swarm.ControlAvailable}}"])? == "true")
     }
 
-    /// The machines that replicas run on.
+    /// The nodes that replicas run on.
     fn homes(&self) -> Result<Vec<String>> {
         let by = if self.is_manager(2)? { 2 } else { 1 };
         let words = [
@@ -267,7 +267,7 @@ The machines are running.
         Ok(running.map(|(node, _since)| node.to_owned()).collect())
     }
 
-    /// Sends a request to the published port of each machine.
+    /// Sends a request to the published port of each host.
     fn call_all(&self) -> Result<()> {
         say("\n")?;
         for machine in 1..=COUNT {
@@ -275,7 +275,7 @@ The machines are running.
             let said = inside(&self.machines.switch(), || {
                 get(address).map_err(failed(format!("get http://{address}/")))
             })?;
-            say(&format!("http://{}/ says: {}\n", address.ip(), said.trim()))?;
+            say(&format!("http://{}/ responds: {}\n", address.ip(), said.trim()))?;
         }
         Ok(())
     }
@@ -293,7 +293,7 @@ The machines are running.
         }
         let doing = format!("wait until {what}, for {} s", PATIENCE.as_secs());
         Err(last.map_or_else(
-            || failed(doing.clone())("it is not so"),
+            || failed(doing.clone())("timed out"),
             |error| failed(doing.clone())(error),
         ))
     }
@@ -311,5 +311,5 @@ fn body(stream: &mut (impl Read + Write), path: &str) -> std::io::Result<String>
     let mut answer = String::new();
     stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
     let body = answer.split_once("\r\n\r\n").map(|(_head, body)| body.to_owned());
-    body.ok_or_else(|| std::io::Error::other("the answer has no body"))
+    body.ok_or_else(|| std::io::Error::other("the response has no body"))
 }

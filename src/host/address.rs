@@ -361,7 +361,7 @@ mod tests {
             assert!(!is_own(other.parse().unwrap()), "{other}");
         }
         let loopback = ["127.0.0.1".parse().unwrap()];
-        assert!(towards(loopback).is_none_or(|ip| !ip.is_loopback()), "nobody else is there");
+        assert!(towards(loopback).is_none_or(|ip| !ip.is_loopback()), "loopback is never chosen");
     }
 
     #[test]

@@ -68,7 +68,7 @@ pub enum DataplaneError {
     #[error("the proxy did not start within {0:?}")]
     StartLate(Duration),
     /// The control socket failed.
-    #[error("cannot talk to the proxy")]
+    #[error("cannot communicate with the proxy")]
     Control(#[source] ControlError),
     /// The proxy rejected the request.
     #[error("the proxy refused: {0}")]

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 
 macro_rules! points {
     ($($name:ident = $text:literal),* $(,)?) => {
-        /// A place at which the process may be killed.
+        /// A point at which the process may be killed.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u16)]
         pub enum Point { $(

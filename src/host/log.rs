@@ -93,7 +93,7 @@ fn line(record: &Record<'_>, journal: bool) -> String {
     };
     let head = line.len();
     if started.and_then(|()| write!(line, "{}", record.args())).is_err() {
-        line.push_str(" (a part of this record cannot be shown)");
+        line.push_str(" (a part of this record cannot be formatted)");
     }
     let body = line.split_off(head).replace(['\n', '\r'], " ");
     line.push_str(&escape::single_line(&body));

@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn copies_survive_a_restart_a_failed_write_and_a_damaged_neighbour() {
-        let root = std::env::temp_dir().join(format!("skep-sealed-{}", std::process::id()));
+        let root = std::env::temp_dir().join(format!("skep-sealed-copies-{}", std::process::id()));
         fs::create_dir_all(&root).unwrap();
         let (copies, mut wanted) = (SealedCopies::new(&root), contents());
         copies.set(wanted.clone());

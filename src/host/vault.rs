@@ -51,7 +51,7 @@ enum File {
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
     /// The vault's own file.
-    #[error("cannot use the vault of this node's keys")]
+    #[error("cannot access this node's key vault")]
     Ledger(#[from] LedgerError),
     /// The log's key.
     #[error(transparent)]

@@ -28,7 +28,7 @@ pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 /// Name of the network of published ports.
 pub const INGRESS: &str = "ingress";
 
-/// Addresses at the start of a subnet that no task gets: the network's own.
+/// Addresses at the start of a subnet that are never allocated: the network address.
 const RESERVED_AT_START: u32 = 1;
 
 /// Why a port cannot be allocated. `Display` matches swarm's text.
@@ -206,7 +206,7 @@ pub fn addresses(store: &Store, picker: &mut Picker, task: &mut Task) -> Result<
 /// directly.
 ///
 /// # Errors
-/// When a network is not there or has no free address.
+/// When a network is missing or has no free address.
 pub fn vips(
     store: &Store,
     picker: &mut Picker,
@@ -219,7 +219,7 @@ pub fn vips(
     on_each(store, picker, &wanted, &service.vips)
 }
 
-/// One address on each of these networks, those of `had` where there is one.
+/// Allocates one address per network, reusing the one in `had` if there is one.
 fn on_each(
     store: &Store,
     picker: &mut Picker,

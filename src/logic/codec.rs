@@ -36,7 +36,7 @@ pub enum CodecError {
     #[error(transparent)]
     Wire(WireError),
     /// Something follows the envelope.
-    #[error("{0} bytes too many")]
+    #[error("{0} trailing bytes")]
     Rest(usize),
 }
 
@@ -78,7 +78,7 @@ pub(super) fn frame<T: Serialize>(
 /// Decodes `bytes` as exactly one frame, converting older versions to the current type.
 ///
 /// # Errors
-/// When kind, version, length or shape are not what they should be.
+/// When kind, version, length or schema is invalid.
 pub fn decode<T, V1, V2>(kind: Kind, bytes: &[u8], limit: usize) -> Result<T, CodecError>
 where
     T: DeserializeOwned + From<V1> + From<V2>,

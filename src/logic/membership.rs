@@ -326,7 +326,7 @@ mod tests {
                     }
                     now = next;
                 }
-                assert_eq!(evidence.due(now, session), None, "Down is final until it is heard");
+                assert_eq!(evidence.due(now, session), None, "Down is final until the node responds");
             }
         }
     }
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(all.deadline(at(0)), Some(at(500) + Span(1)));
         assert_eq!(all.judge(at(1)), []);
         all.begin(at(100), a);
-        assert_eq!(all.judge(at(100)), [], "the manager knows by the session");
+        assert_eq!(all.judge(at(100)), [], "a new session implies Ready");
         assert_eq!(all.silent(at(200)).collect::<Vec<_>>(), [b]);
         all.hear(at(500), a);
         assert_eq!(all.deadline(at(501)), Some(at(501)), "b is due");
@@ -360,7 +360,7 @@ mod tests {
         assert_eq!(all.judge(at(4_000)), [(a, NodeState::Unknown)]);
         all.forget(a);
         assert_eq!(all.judge(at(99_000)), []);
-        assert_eq!(all.deadline(at(99_000)), None, "b is Down until it is heard");
+        assert_eq!(all.deadline(at(99_000)), None, "b is Down until it responds");
     }
 
     #[test]
@@ -369,7 +369,7 @@ mod tests {
         let mut all = Membership::default();
         all.begin(at(0), a);
         all.begin(at(0), b);
-        assert_eq!(all.deadline(at(0)), Some(at(600) + Span(1)), "its kernel is asked in time");
+        assert_eq!(all.deadline(at(0)), Some(at(600) + Span(1)), "the kernel probe is due");
         assert_eq!(all.judge(at(0)), []);
         // This daemon stalled for 5 s, and a has closed the session.
         all.end(a, CloseReason::Silent);
@@ -421,7 +421,7 @@ mod tests {
         let rest = pass(&mut all, 9_500, 30_000);
         let down = rest.iter().filter(|(_, state)| *state == NodeState::Down);
         assert_eq!(down.map(|(node, _)| *node).collect::<Vec<_>>(), nodes[..2]);
-        assert_eq!(all.silent(at(60_000)).count(), 0, "nothing changes by an answer");
+        assert_eq!(all.silent(at(60_000)).count(), 0, "a probe cannot change any state");
     }
 
     #[test]
@@ -437,7 +437,7 @@ mod tests {
         assert_eq!((all.judge(at(300)), all.deadline(at(300))), (vec![], None));
         all.begin(at(20_000), a);
         all.end(a, CloseReason::Silent);
-        assert_eq!(all.judge(at(20_001)), [(a, NodeState::Unknown)], "that was another time");
+        assert_eq!(all.judge(at(20_001)), [(a, NodeState::Unknown)], "the old reason is cleared");
     }
 
     #[test]

@@ -240,7 +240,7 @@ mod tests {
         assert!(trust.begin_rotation(new.clone(), vec![79], Wall(5)));
         assert_eq!((&trust.roots, &trust.key), (&vec![old.clone(), new.clone()], &vec![77]));
         trust.end_rotation();
-        assert!(trust.is_rotating(), "it has not issued yet");
+        assert!(trust.is_rotating(), "the new root is not the issuer yet");
         trust.issue_from_next(Wall(6));
         trust.issue_from_next(Wall(7));
         assert_eq!((&trust.roots, &trust.key), (&vec![new.clone(), old], &vec![79]));
@@ -258,7 +258,7 @@ mod tests {
         assert!(trust.begin_rotation(vec![3], vec![], Wall(3)));
         trust.issue_from_next(Wall(4));
         assert_eq!(trust.roots, [vec![3], vec![2], vec![1]]);
-        assert!(!trust.begin_rotation(vec![4], vec![], Wall(5)), "somebody would be locked out");
+        assert!(!trust.begin_rotation(vec![4], vec![], Wall(5)), "would drop a root that is in use");
         assert_eq!((trust.roots.len(), &trust.next_key), (3, &None));
     }
 
@@ -272,6 +272,6 @@ mod tests {
         assert_eq!(trust.removed.len(), REMOVED_MAX);
         assert_eq!(trust.removed.first(), Some(&NodeId::new(1)));
         assert_eq!(trust.removed.last(), Some(&NodeId::new(7)));
-        assert!(trust.encode().is_ok(), "there is room for all");
+        assert!(trust.encode().is_ok(), "a full list fits the size limit");
     }
 }

@@ -171,10 +171,10 @@ impl fmt::Display for PortError {
                 write!(f, "port {key} cannot be opened: this host does not have the address")
             }
             PortFault::Forbidden => {
-                write!(f, "port {key} cannot be opened: the kernel does not permit it")
+                write!(f, "port {key} cannot be opened: permission denied")
             }
             PortFault::Errno(errno) => {
-                write!(f, "port {key} cannot be opened: error {errno} of the kernel")
+                write!(f, "port {key} cannot be opened: OS error {errno}")
             }
         }
     }
@@ -204,8 +204,8 @@ pub enum Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::OtherVersion => "it holds another version of the routes",
-            Self::Malformed => "the message is not one it understands",
+            Self::OtherVersion => "its route table has a different version",
+            Self::Malformed => "the message is malformed",
             Self::Leaving => "it is being replaced",
             Self::Busy => "it has too many control connections",
         })
@@ -334,10 +334,10 @@ pub enum BadMessage {
     #[error("control message of unknown kind {0}")]
     Kind(u8),
     /// A version that this build does not support.
-    #[error("control message of version {0}, this build speaks {VERSION}")]
+    #[error("control message of version {0}, this build supports {VERSION}")]
     Version(u8),
     /// The length in the header does not match the packet.
-    #[error("control message tells another length than it has")]
+    #[error("control message length does not match its header")]
     Length,
     /// The body is invalid for its kind.
     #[error("control message of kind {0} is malformed")]

@@ -4,7 +4,7 @@
 //! kind (u8), length (u16, little endian) and that many bytes:
 //!
 //! ```text
-//! caller  OPEN ─────────▶          ◀── OPEN_OK | REFUSED     (nothing of the client goes before)
+//! caller  OPEN ─────────▶          ◀── OPEN_OK | REFUSED     (no client data is sent before this)
 //!         DATA … FIN | RESET ──▶   ◀── DATA … FIN | RESET    (each side ends its direction once)
 //! ```
 //!

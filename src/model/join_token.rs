@@ -52,7 +52,7 @@ pub enum BadJoinToken {
     Prefix,
     /// The token is too short.
     #[error(
-        "invalid join token: {have} characters, {JOIN_TOKEN_CHARS} are needed: its end is missing ({HELP})"
+        "invalid join token: {have} characters, expected {JOIN_TOKEN_CHARS}: its end is missing ({HELP})"
     )]
     Truncated {
         /// The actual length.
@@ -60,7 +60,7 @@ pub enum BadJoinToken {
     },
     /// The token has trailing characters.
     #[error(
-        "invalid join token: {have} characters, {JOIN_TOKEN_CHARS} are needed: something follows its end ({HELP})"
+        "invalid join token: {have} characters, expected {JOIN_TOKEN_CHARS}: trailing characters ({HELP})"
     )]
     TooLong {
         /// The actual length.
@@ -68,7 +68,7 @@ pub enum BadJoinToken {
     },
     /// An invalid character.
     #[error(
-        "invalid join token: {character:?} at place {place}: 0-9 and a-z in two parts are needed ({HELP})"
+        "invalid join token: {character:?} at position {place}: expected two groups of 0-9 and a-z ({HELP})"
     )]
     Character {
         /// The first invalid character.
@@ -77,12 +77,12 @@ pub enum BadJoinToken {
         place: usize,
     },
     /// The digest or secret is out of range.
-    #[error("invalid join token: no cluster has made it ({HELP})")]
+    #[error("invalid join token: value out of range ({HELP})")]
     Range,
 }
 
 /// What to do about a bad token.
-const HELP: &str = "copy it whole from what `skep join-token worker` or `skep join-token manager` \
+const HELP: &str = "copy the whole token that `skep join-token worker` or `skep join-token manager` \
                     prints on a manager";
 
 impl fmt::Display for JoinToken {

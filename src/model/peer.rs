@@ -301,7 +301,7 @@ pub struct ManagerAddress {
 pub enum Refusal {
     /// No common protocol version.
     #[error(
-        "the other node speaks versions {oldest} to {newest} of the protocol, this one \
+        "the other node supports protocol versions {oldest} to {newest}, this node \
          {PROTOCOL_OLDEST} to {PROTOCOL_NEWEST} (upgrade the older of the two)"
     )]
     Version {
@@ -311,7 +311,7 @@ pub enum Refusal {
         newest: u16,
     },
     /// The responder does not support this call.
-    #[error("the other node does not know this call (upgrade it)")]
+    #[error("the other node does not support this call (upgrade it)")]
     NoSuchCall,
     /// Only members may do this.
     #[error("this needs a certificate of the cluster (join it first)")]
@@ -323,7 +323,7 @@ pub enum Refusal {
     #[error("this node was removed from the swarm (leave it here too, and join again)")]
     Removed,
     /// The caller's certificate has expired: it may renew it and nothing else.
-    #[error("the certificate of this node has expired (it is renewed)")]
+    #[error("the certificate of this node has expired (it is being renewed)")]
     Expired,
     /// The join token's secret is wrong or no longer valid.
     #[error(

@@ -123,7 +123,7 @@ pub enum BadRoute {
         task: TaskId,
     },
     /// The same task twice.
-    #[error("task {task} stands twice behind port {key}")]
+    #[error("task {task} is listed twice for port {key}")]
     TaskTwice {
         /// The listener.
         key: ListenKey,
@@ -138,16 +138,16 @@ pub enum BadRoute {
         count: usize,
     },
     /// Over [`LISTENERS_MAX`].
-    #[error("port {key} would be one more than the {LISTENERS_MAX} a node can publish")]
+    #[error("cannot publish port {key}: a node can publish at most {LISTENERS_MAX} ports")]
     TooManyListeners {
         /// The listener that did not fit.
         key: ListenKey,
     },
     /// A service address has too many backends, or one that is not a plain IPv4 address.
-    #[error("the tasks behind the service address {0} are not legal")]
+    #[error("service address {0} has invalid or too many backends")]
     Service(Ipv4Addr),
     /// An invalid name, or one with too many addresses.
-    #[error("the name {0:?} is not legal, or stands for too many addresses")]
+    #[error("DNS name {0:?} is invalid or has too many addresses")]
     Name(String),
     /// A node without a port.
     #[error("the address of node {0} has port 0")]

@@ -135,7 +135,7 @@ fn check_task(task: &TaskSpec) -> Result<(), BadSpec> {
             ));
         }
         if mount.target.split('/').any(|part| part == "..") {
-            return refuse(format!("invalid mount target, must not hold \"..\": {}", mount.target));
+            return refuse(format!("invalid mount target, must not contain \"..\": {}", mount.target));
         }
         if !targets.insert(mount.target.trim_end_matches('/')) {
             return refuse(format!("ContainerSpec: duplicate mount point: {}", mount.target));
@@ -358,8 +358,8 @@ fn check_host_network(spec: &ServiceSpec) -> Result<(), BadSpec> {
     }
     if !spec.endpoint.ports.is_empty() {
         return refuse(
-            "conflicting options: port publishing and the host type network mode: what the tasks listen at \
-             is open on their nodes",
+            "conflicting options: port publishing and the host type network mode: the tasks \
+             already listen on their nodes' ports",
         );
     }
     Ok(())
@@ -386,7 +386,7 @@ fn check_reach(port: &Port) -> Result<(), BadSpec> {
     }
     let has_header = matches!(port.source, Source::ProxyV1 | Source::ProxyV2);
     if has_header && port.protocol != Protocol::Tcp {
-        return refuse("EndpointSpec: proxy-protocol is possible for ports of TCP only");
+        return refuse("EndpointSpec: proxy-protocol requires a TCP port");
     }
     Ok(())
 }

@@ -220,9 +220,9 @@ mod tests {
         let Object::Service(mut service) = sample::objects().remove(3) else { unreachable!() };
         task.ports.clone_from(&service.ports);
         service.spec_version += 1;
-        assert!(!task.is_outdated(&service), "it says the same");
+        assert!(!task.is_outdated(&service), "the spec is unchanged");
         service.spec.task.placement.max_replicas += 1;
-        assert!(!task.is_outdated(&service), "it is where it may be");
+        assert!(!task.is_outdated(&service), "only the placement changed");
         service.spec.task.on_disconnect = OnDisconnect::Keep;
         assert!(task.is_outdated(&service));
     }

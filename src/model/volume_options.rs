@@ -80,7 +80,7 @@ impl<'a> MountOptions<'a> {
         Ok(())
     }
 
-    /// The comma-separated words of `o`.
+    /// The comma-separated entries of `o`.
     pub fn words(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         self.list.split(',')
     }

@@ -188,13 +188,13 @@ pub struct Frame<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The input is shorter than the header or the declared length.
-    #[error("cut short: {need} bytes are needed, {have} are there")]
+    #[error("truncated frame: expected {need} bytes, found {have}")]
     Short { need: usize, have: usize },
     /// The payload exceeds the limit, when encoding or decoding.
     #[error("kind {} version {version} has {length} bytes, the limit is {limit}", kind.0)]
     TooLong { kind: Kind, version: u16, length: usize, limit: usize },
     /// The reader does not know this kind or version.
-    #[error("kind {} version {version} is not known here", kind.0)]
+    #[error("unknown record kind {} version {version}", kind.0)]
     Unknown { kind: Kind, version: u16 },
     /// The value uses a feature that its reader does not support.
     #[error(
@@ -500,7 +500,7 @@ mod tests {
         let (frame, _) = split(&bytes, 100).unwrap();
         assert_eq!(frame.decode::<u8>(Kind::NODE, 1), Ok(7));
         let other = frame.decode::<u8>(Kind::NODE, 2).unwrap_err();
-        assert_eq!(other.to_string(), "kind 65 version 1 is not known here");
+        assert_eq!(other.to_string(), "unknown record kind 65 version 1");
         assert!(matches!(frame.decode::<()>(Kind::NODE, 1), Err(WireError::Shape { .. })));
         assert!(matches!(frame.decode::<u128>(Kind::TASK, 1), Err(WireError::Unknown { .. })));
     }

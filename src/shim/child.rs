@@ -159,7 +159,7 @@ pub(super) fn runc_error(dir: &Path, verb: &str) -> String {
         // Newer runc versions add this prefix themselves.
         Some(message) if message.starts_with(&format!("{frame}: ")) => message,
         Some(message) => format!("{frame}: {message}"),
-        None => format!("{frame} and did not say why"),
+        None => format!("{frame} without an error message"),
     }
 }
 

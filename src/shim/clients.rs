@@ -13,7 +13,7 @@ use nix::sys::socket::{
 
 use crate::base::shim_wire::{PACKET_BYTES_MAX, Reply, Request, State};
 
-/// Connections at a time; one more is closed at once. A daemon needs two.
+/// Maximum concurrent connections; further ones are closed. A daemon needs two.
 const CLIENTS_MAX: usize = 6;
 
 /// Requests read from one client per loop iteration.

@@ -92,12 +92,12 @@ impl Container {
         let mut streams = Vec::with_capacity(2);
         let (console, ends) = if args.tty {
             let listener = child::console(&args.dir);
-            let listener = listener.map_err(|err| system("make a console socket")(errno(&err)))?;
+            let listener = listener.map_err(|err| system("create a console socket")(errno(&err)))?;
             (Some(listener), Ends::Console)
         } else {
             let [out, err] = OUTPUT_FIFOS.map(|name| child::output_fifo(&args.dir.join(name)));
-            let (out, stdout) = out.map_err(system("make a pipe"))?;
-            let (err, stderr) = err.map_err(system("make a pipe"))?;
+            let (out, stdout) = out.map_err(system("create a pipe"))?;
+            let (err, stderr) = err.map_err(system("create a pipe"))?;
             streams.push(Stream::new(out, "stdout"));
             streams.push(Stream::new(err, "stderr"));
             (None, Ends::Pipes { stdout, stderr })
@@ -158,7 +158,7 @@ impl Container {
             && Instant::now() >= runc.until
         {
             let limit = runc.limit.as_secs();
-            return self.abandon_runc(&format!("did not end within {limit} s and was killed"));
+            return self.abandon_runc(&format!("did not exit within {limit} s and was killed"));
         }
         // During creation the streams carry runc's own output, which must not be logged.
         let listen_to = if self.phase == Phase::Creating { 0 } else { self.streams.len() };
@@ -248,8 +248,8 @@ impl Container {
                     // The container is useless without its terminal. Kill it; the failed phase
                     // ignores its exit.
                     let killed = self.signal(nix::libc::SIGKILL);
-                    debug_assert!(killed.is_ok(), "it is a child that is not reaped");
-                    return self.fail(&format!("runc gave no terminal: {err}"));
+                    debug_assert!(killed.is_ok(), "an unreaped child can always be signalled");
+                    return self.fail(&format!("runc sent no terminal: {err}"));
                 }
             }
         }

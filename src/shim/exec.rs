@@ -72,7 +72,7 @@ pub(super) fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(err) => return fail(std::io::stdin(), &err.to_string()),
     };
     let taken = super::open_null()
-        .and_then(|null| super::take_stdin(&null).map_err(system("keep the control socket")));
+        .and_then(|null| super::take_stdin(&null).map_err(system("duplicate the control socket")));
     let control = match taken {
         Ok(control) => UnixStream::from(control),
         Err(err) => return fail(std::io::stdin(), &err.to_string()),
@@ -117,15 +117,15 @@ impl Exec {
     /// Starts `runc exec` with the streams that come over the socket.
     fn start(args: Args, signals: SignalFd, control: &UnixStream) -> Result<Self, SetupError> {
         // Use relative paths, because a socket address is limited to 107 bytes.
-        nix::unistd::chdir(&args.dir).map_err(system("enter its folder"))?;
-        let streams = child::receive_fds(control).map_err(io("take the streams"))?;
+        nix::unistd::chdir(&args.dir).map_err(system("change to the exec directory"))?;
+        let streams = child::receive_fds(control).map_err(io("receive the standard streams"))?;
         let mut runc = Command::new(&args.runc);
         runc.arg("--root").arg(&args.runc_root);
         runc.args(["--log", child::RUNC_LOG, "--log-format", "json", "exec", "--detach"]);
         runc.args(["--process", PROCESS, "--pid-file", child::PID_FILE]);
         let mut console = None;
         if args.tty {
-            console = Some(child::console(Path::new("")).map_err(io("make a console socket"))?);
+            console = Some(child::console(Path::new("")).map_err(io("create a console socket"))?);
             runc.args(["--console-socket", child::CONSOLE_SOCKET]);
         }
         let mut streams = streams.into_iter().map(Stdio::from);
@@ -176,7 +176,7 @@ impl Exec {
             if let Some(runc) = self.runc {
                 send(runc, Signal::SIGKILL);
                 let limit = self.args.limit.as_secs();
-                fail(control, &format!("runc exec did not end within {limit} s and was killed"));
+                fail(control, &format!("runc exec did not exit within {limit} s and was killed"));
                 return false;
             }
             self.signal(Signal::SIGKILL);
@@ -257,8 +257,8 @@ impl Exec {
             // It is removed with the task.
         }
         let why = match (self.pid, master) {
-            (None, _) => why.unwrap_or_else(|| "runc did not say why".to_owned()),
-            (Some(_), Some(Err(err))) => format!("runc gave no terminal: {err}"),
+            (None, _) => why.unwrap_or_else(|| "runc logged no error".to_owned()),
+            (Some(_), Some(Err(err))) => format!("runc sent no terminal: {err}"),
             (Some(_), Some(Ok(master))) => {
                 let fds = [master.as_raw_fd()];
                 say_started(control, &[ControlMessage::ScmRights(&fds)]);

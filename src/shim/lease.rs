@@ -93,7 +93,7 @@ impl Lease {
         let file = File::open(&terms.file)
             .map_err(|err| system("open the lease")(super::container::errno(&err)))?;
         let flags = TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK;
-        let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, flags).map_err(system("make a timer"))?;
+        let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, flags).map_err(system("create a timer"))?;
         Ok(Self { terms, file, timer, course: Course::Runs { until: 0 } })
     }
 
@@ -180,7 +180,7 @@ mod tests {
                 (Due::Nothing, Some(100)),
                 (Due::Kill, None),
             ],
-            "what was told to stop is not taken back"
+            "a renewal does not cancel a stop"
         );
     }
 

@@ -306,7 +306,7 @@ fn escape(line: &[u8], out: &mut Vec<u8>) {
                 '\n' => out.extend_from_slice(b"\\n"),
                 _ => {
                     let hex = write!(out, "\\u{code:04x}");
-                    debug_assert!(hex.is_ok(), "a vector takes everything");
+                    debug_assert!(hex.is_ok(), "writing to a Vec cannot fail");
                 }
             }
         }

@@ -153,7 +153,7 @@ fn set_up(
     let args = parse(args)?;
     let Some(signals) = leave_daemon()? else { return Ok(None) };
     let null = open_null()?;
-    let lock = take_stdin(&null).map_err(system("keep the lock"))?;
+    let lock = take_stdin(&null).map_err(system("duplicate the lock descriptor"))?;
     let listener = clients::Clients::listen(&args.dir).map_err(system("listen"))?;
     let container = container::Container::new(args, signals, listener, lock)?;
     tell("ready");

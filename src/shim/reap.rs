@@ -69,6 +69,6 @@ mod tests {
         assert_eq!(end("exit 7"), End::Exited(7));
         assert_eq!((end("kill -9 $$"), End::Killed(9).code()), (End::Killed(9), 137));
         assert_eq!((end("kill -40 $$"), End::Killed(40).code()), (End::Killed(40), 168));
-        assert_eq!(End::of(0x137f), None, "it has only stopped");
+        assert_eq!(End::of(0x137f), None, "a stopped child has not exited");
     }
 }

@@ -5,7 +5,7 @@
     clippy::unwrap_used,
     clippy::disallowed_methods,
     clippy::print_stdout,
-    reason = "a benchmark: it reads the clock and prints, and what fails fails it"
+    reason = "benchmark: reads the clock, prints results and panics on errors"
 )]
 
 mod schedule;

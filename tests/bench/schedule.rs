@@ -221,8 +221,8 @@ fn nothing_changes() {
     }
     let each = begin.elapsed() / HEARD;
     assert_eq!(manager.store().index(), index);
-    println!("nothing changes: {TASKS} tasks on {NODES} nodes, {each:?} for each word of a node");
-    assert!(each < Duration::from_micros(10), "{each:?}: everything is looked at");
+    println!("nothing changes: {TASKS} tasks on {NODES} nodes, {each:?} per heartbeat");
+    assert!(each < Duration::from_micros(10), "{each:?}: a heartbeat scans all tasks");
 }
 
 #[test]

@@ -174,7 +174,7 @@ EOF
   assert_completions /usr/local
   prints 'as /usr/local/bin/skep' sh v2/install.sh v2
   assert_runs v2
-  fails_with 'is no skep' sh v2/install.sh broken
+  fails_with 'is not a skep binary' sh v2/install.sh broken
   assert_runs v2
   ./manager $manager leave --force >/dev/null
   skep uninstall --force >/dev/null

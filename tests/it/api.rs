@@ -1,7 +1,7 @@
 //! Tests the Engine API: the HTTP server against misbehaving clients, and the whole API with the
 //! Docker CLI.
 //!
-//! The backend is the real manager state machine with a fake worker ([`twin`]), so no root or
+//! The backend is the real manager state machine with a fake worker ([`fake_engine`]), so no root or
 //! container runtime is needed. Only [`real`] runs against a real node.
 
 mod docker;

@@ -1,4 +1,4 @@
-//! An attached `service update` ends, and says why a task does not run.
+//! Tests that an attached `service update` exits and reports why a task is not running.
 
 use crate::node::Node;
 

@@ -20,7 +20,7 @@ fn unlock(node: &Node, key: &str) -> Said {
 pub(crate) fn unlocks(node: &Node, key: &str) {
     let said = unlock(node, key);
     assert_eq!((said.code, said.out.as_str()), (0, ""), "{said:?}\n{}", node.daemon_log());
-    node.wait("it is a manager", || (node.skep(&["node", "ls"]).code == 0).then_some(()));
+    node.wait("the node is a manager", || (node.skep(&["node", "ls"]).code == 0).then_some(()));
 }
 
 fn state(node: &Node) -> String {
@@ -47,14 +47,14 @@ fn locked_manager_keeps_tasks_and_requires_its_key() {
     let mut node = Node::start();
     let said = node.ok(&["init", "--advertise-addr", "127.0.0.1", "--autolock"]);
     let key = key_in(&said);
-    assert!(node.data_root().join(VAULT).exists(), "it is locked when init is answered");
+    assert!(node.data_root().join(VAULT).exists(), "init must create the vault");
     assert_eq!(node.ok(&["unlock-key", "-q"]), key);
     assert!(node.ok(&["info"]).contains("Autolock Managers: true"));
     assert!(node.fails(&["unlock"]).err.contains("Error: swarm is not locked"));
     node.ok(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "skep/hello"]);
     node.wait_running("web", 1);
     let before = containers(&node, "web");
-    node.wait("the service answers", || node.get("127.0.0.1:8080"));
+    node.wait("the service responds", || node.get("127.0.0.1:8080"));
 
     node.kill_daemon();
     node.start_daemon();
@@ -79,7 +79,7 @@ fn locked_manager_keeps_tasks_and_requires_its_key() {
     }
     unlocks(&node, &key);
     assert_eq!(node.wait_running("web", 1).len(), 1);
-    assert_eq!(containers(&node, "web"), before, "no container was touched");
+    assert_eq!(containers(&node, "web"), before, "containers were restarted");
     node.ok(&["service", "create", "-d", "--name", "more", "skep/hello"]);
     node.wait_running("more", 1);
 
@@ -94,7 +94,7 @@ fn locked_manager_keeps_tasks_and_requires_its_key() {
     unlocks(&node, &next);
     assert_eq!(containers(&node, "web"), before);
 
-    // Off, and on again.
+    // Disable autolock, then enable it again.
     assert_eq!(node.ok(&["update", "--autolock=false"]), "Swarm updated.");
     assert!(node.fails(&["unlock-key"]).err.contains("no unlock key is set"));
     assert!(node.fails(&["unlock-key", "--rotate"]).err.contains("autolock is not turned on"));
@@ -106,7 +106,7 @@ fn locked_manager_keeps_tasks_and_requires_its_key() {
     node.stop_daemon();
     node.start_daemon();
     assert_eq!(state(&node), "locked");
-    // It may leave without its key.
+    // A locked node can leave without its key.
     node.ok(&["leave", "--force"]);
     assert_eq!(state(&node), "inactive");
     assert!(!node.data_root().join(VAULT).exists());
@@ -118,7 +118,7 @@ fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
     let key = key_in(&cluster.nodes[0].ok(&["update", "--autolock=true"]));
     for node in &cluster.nodes {
-        node.wait("it is locked", || node.data_root().join(VAULT).exists().then_some(()));
+        node.wait("the vault exists", || node.data_root().join(VAULT).exists().then_some(()));
     }
     // On a follower as well.
     assert_eq!(cluster.nodes[1].ok(&["unlock-key", "-q"]), key);
@@ -144,7 +144,7 @@ fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
     let old = std::fs::read(cluster.nodes[2].data_root().join(VAULT)).expect("a vault");
     unlocks(&cluster.nodes[2], &key);
     let third = &cluster.nodes[2];
-    third.wait("it has heard of the next key", || {
+    third.wait("the node receives the rotated key", || {
         (std::fs::read(third.data_root().join(VAULT)).expect("a vault") != old).then_some(())
     });
     for n in 0..3 {
@@ -163,13 +163,13 @@ fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
     }
     let mut after = containers(&cluster.nodes[0], "web");
     after.sort();
-    assert_eq!(after, before, "no container was touched");
+    assert_eq!(after, before, "containers were restarted");
 
     // Workers, including demoted managers, need no key.
     let id = cluster.id(2);
     cluster.nodes[0].ok(&["node", "demote", &id]);
     let third = &cluster.nodes[2];
-    third.wait("it is no manager", || (!third.data_root().join(VAULT).exists()).then_some(()));
+    third.wait("the vault is removed", || (!third.data_root().join(VAULT).exists()).then_some(()));
     cluster.nodes[2].stop_daemon();
     cluster.nodes[2].start_daemon();
     assert_eq!(state(&cluster.nodes[2]), "active");
@@ -181,11 +181,11 @@ fn locked_manager_routes_to_remote_tasks_across_restarts() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let first = &cluster.nodes[0];
     first.ok(&["update", "--autolock=true"]);
-    first.wait("it is locked", || first.data_root().join(VAULT).exists().then_some(()));
+    first.wait("the vault exists", || first.data_root().join(VAULT).exists().then_some(()));
     let create = ["service", "create", "-d", "--name", "web", "-p", "8080:80"];
     first.ok(&[&create[..], &["--constraint", "node.role==worker", "skep/hello"]].concat());
     first.wait_running("web", 1);
-    first.wait("the service answers", || first.get("127.0.0.1:8080"));
+    first.wait("the service responds", || first.get("127.0.0.1:8080"));
     for start in 1..=2 {
         cluster.nodes[0].stop_daemon();
         cluster.nodes[0].start_daemon();
@@ -206,17 +206,17 @@ fn promoted_manager_locks_but_workers_do_not() {
     assert!(!cluster.nodes[1].data_root().join(VAULT).exists());
     cluster.nodes[0].ok(&["node", "promote", &id]);
     let second = &cluster.nodes[1];
-    second.wait("it is locked", || second.data_root().join(VAULT).exists().then_some(()));
-    second.wait("it is a manager", || (second.skep(&["node", "ls"]).code == 0).then_some(()));
+    second.wait("the vault exists", || second.data_root().join(VAULT).exists().then_some(()));
+    second.wait("the node is a manager", || (second.skep(&["node", "ls"]).code == 0).then_some(()));
     cluster.nodes[1].stop_daemon();
     cluster.nodes[1].start_daemon();
     assert_eq!(state(&cluster.nodes[1]), "locked");
     unlocks(&cluster.nodes[1], &key);
-    cluster.nodes[0].wait("it may be demoted", || {
+    cluster.nodes[0].wait("the demotion succeeds", || {
         (cluster.nodes[0].skep(&["node", "demote", &id]).code == 0).then_some(())
     });
     let second = &cluster.nodes[1];
-    second.wait("it is a worker", || (!second.data_root().join(VAULT).exists()).then_some(()));
+    second.wait("the vault is removed", || (!second.data_root().join(VAULT).exists()).then_some(()));
     cluster.nodes[1].stop_daemon();
     cluster.nodes[1].start_daemon();
     assert_eq!(state(&cluster.nodes[1]), "active");

@@ -204,7 +204,7 @@ fn node_update_conflict_has_bounded_retries() {
     assert_eq!(
         mock.seen().iter().filter(|it| it.line.starts_with("GET ")).count() % 5,
         0,
-        "read anew"
+        "each attempt must read the node again"
     );
 }
 
@@ -429,7 +429,7 @@ fn init_checks_its_addresses_before_it_starts_a_daemon() {
         let mut init = skep(&["init", "--exec-root", &root, "--data-root", &root]);
         let text = shown(&init.args(flags).stdin(Stdio::null()).output().unwrap());
         assert_eq!(text, expected);
-        assert!(!folder.exists(), "nothing was started");
+        assert!(!folder.exists(), "no daemon may be started");
     }
     check(
         &["init", "--exec-root", "run"],

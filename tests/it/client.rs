@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use crate::node::{Node, Said};
 
-/// Every client of this machine: Debian's, and the ones on the path.
+/// Returns every Docker CLI on this host: Debian's and those on `PATH`.
 pub(crate) fn all() -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = Vec::new();
     found.extend(std::env::var_os("DOCKER_CLIENT").map(PathBuf::from));
@@ -15,7 +15,7 @@ pub(crate) fn all() -> Vec<PathBuf> {
     found.extend(path.split(':').map(|folder| PathBuf::from(folder).join("docker")));
     found.retain(|path| path.exists());
     found.dedup();
-    assert!(!found.is_empty(), "no docker client here: tests/run.sh fetches Debian's");
+    assert!(!found.is_empty(), "no docker client found: tests/run.sh fetches Debian's");
     found
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct Docker {
 }
 
 impl Docker {
-    /// `home` is where the client looks for its configuration: none is there.
+    /// `home` is the client's home directory, which has no Docker configuration.
     pub(crate) fn new(client: PathBuf, socket: &Path, home: &Path) -> Self {
         Self { client, host: format!("unix://{}", socket.display()), home: home.to_owned() }
     }

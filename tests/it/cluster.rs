@@ -37,7 +37,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Machines that reach each other at 10.9.0.1, 10.9.0.2, …; none is in a swarm.
+    /// Creates hosts with the addresses 10.9.0.1, 10.9.0.2, …; none is in a swarm.
     pub(crate) fn new(count: usize) -> Self {
         Self::of((0..count).map(|_| Node::start()).collect())
     }
@@ -69,7 +69,7 @@ impl Cluster {
         ip(&["-n", bridge, "link", "set", &port, "up"]);
     }
 
-    /// Gives a machine a new link after a power cut, once the kernel has removed the old one.
+    /// Gives a host a new interface after a power cut, once the kernel has removed the old one.
     fn replug(&self, n: usize) {
         let show = ["-n", &self.bridge, "link", "show", &format!("p{n}")];
         self.nodes[n].wait("the old link is gone", || {
@@ -103,7 +103,7 @@ impl Cluster {
         must(Command::new("ip").args(["-n", &self.bridge, "link", "set", &port, state]));
     }
 
-    /// Address and state of each node, as a machine shows them.
+    /// Address and state of each node, as reported by node `n`.
     pub(crate) fn states(&self, n: usize) -> Vec<(String, String)> {
         let nodes = self.nodes[n].api("/nodes");
         let nodes = nodes.as_array().cloned().unwrap_or_default();
@@ -132,13 +132,13 @@ impl Drop for Cluster {
         self.nodes.clear();
         let gone = Command::new("ip").args(["netns", "del", &self.bridge]).status();
         if !gone.is_ok_and(|status| status.success()) {
-            eprintln!("the bridge {} is left", self.bridge);
+            eprintln!("cannot remove the bridge {}", self.bridge);
         }
     }
 }
 
 impl Cluster {
-    /// Gives a machine another address, as DHCP does.
+    /// Gives a host another address, as DHCP does.
     fn move_to(&self, n: usize, from: &str, to: &str) {
         let ns = self.nodes[n].netns.as_str();
         let ip = |words: &[&str]| must(Command::new("ip").args(["-n", ns]).args(words));
@@ -147,7 +147,7 @@ impl Cluster {
         ip(&["route", "replace", "default", "via", "10.9.0.254"]);
     }
 
-    /// Waits until a machine shows a node at an address as ready.
+    /// Waits until one node reports a node at an address as ready.
     pub(crate) fn wait_ready_at(&self, seen_by: usize, at: &str) {
         let wanted = (at.to_owned(), "ready".to_owned());
         self.nodes[seen_by]
@@ -184,13 +184,13 @@ fn a_service_spreads_over_three_nodes_and_leaves_one_that_is_cut_off() {
     let took = cluster.wait_state(0, 2, "down");
     time_budget(took, Duration::from_secs(10));
     let cut = cluster.id(2);
-    first.wait("six run elsewhere", || {
+    first.wait("six tasks run on the other nodes", || {
         let homes = homes(first, "web");
         (homes.len() == 6 && !homes.contains(&cut)).then_some(())
     });
     cluster.link(2, "up");
     cluster.wait_state(0, 2, "ready");
-    first.wait("no slot is taken twice", || {
+    first.wait("each slot has one task", || {
         (first.tasks("web", "running").len() == 6).then_some(())
     });
 }
@@ -219,7 +219,7 @@ fn managers_survive_leader_loss_and_all_accept_writes() {
             node["ManagerStatus"]["Leader"] == true && node["Status"]["Addr"] == address(*n)
         })
     });
-    let leader = leader.expect("one leads");
+    let leader = leader.expect("a leader");
     let other = (leader + 1) % 3;
     cluster.nodes[leader].stop_daemon();
     cluster.nodes[other].ok(&["service", "update", "--detach", "--label-add", "a=c", "web"]);
@@ -238,15 +238,15 @@ fn a_node_becomes_a_manager_and_a_worker_again() {
     for _round in 0..2 {
         let said = first.ok(&["node", "promote", &id]);
         assert_eq!(said, format!("Node {id} promoted to a manager in the swarm."));
-        second.wait("it is a manager", || {
+        second.wait("the node is a manager", || {
             (second.api("/info")["Swarm"]["ControlAvailable"] == true
                 && second.skep(&["node", "ls"]).code == 0)
                 .then_some(())
         });
-        first.wait("it may be demoted", || {
+        first.wait("the demotion succeeds", || {
             (first.skep(&["node", "demote", &id]).code == 0).then_some(())
         });
-        second.wait("it is a worker", || {
+        second.wait("the node is a worker", || {
             (second.api("/info")["Swarm"]["ControlAvailable"] != true).then_some(())
         });
     }
@@ -256,7 +256,7 @@ fn a_node_becomes_a_manager_and_a_worker_again() {
         ids
     };
     let after = first.wait_running("web", 2);
-    assert_eq!(ids(&running), ids(&after), "no task was touched");
+    assert_eq!(ids(&running), ids(&after), "tasks were replaced");
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn failed_join_reports_the_reason_and_leaves_no_state() {
     first.ok(&["join-token", "--rotate", "-q", "worker"]);
     let said = second.fails(&["join", "--token", &token, &address(0)]);
     assert!(said.err.contains("not valid any more"), "{said:?}");
-    assert_eq!(cluster.states(0).len(), 1, "nothing is left at the manager");
+    assert_eq!(cluster.states(0).len(), 1, "failed joins must not register a node");
     let token = first.ok(&["join-token", "-q", "worker"]);
     second.ok(&["join", "--token", &token, &address(0)]);
     cluster.wait_state(0, 1, "ready");
@@ -316,7 +316,7 @@ fn nodes_whose_addresses_change_are_found_again() {
     // This also works for a node that was off during the move and has moved itself, because it
     // persisted another node's address.
     let file = cluster.nodes[2].data_root().join("node/gossip");
-    cluster.nodes[2].wait("where the other worker is", || {
+    cluster.nodes[2].wait("the other worker's address is persisted", || {
         let kept = std::fs::read(&file).ok()?;
         kept.windows(4).any(|it| it == [10, 9, 0, 102]).then_some(())
     });
@@ -326,7 +326,7 @@ fn nodes_whose_addresses_change_are_found_again() {
     cluster.move_to(2, "10.9.0.3", "10.9.0.103");
     cluster.nodes[2].start_daemon();
     cluster.wait_ready_at(0, "10.9.0.103");
-    assert_eq!(cluster.states(0).len(), 3, "none was removed or joined anew");
+    assert_eq!(cluster.states(0).len(), 3, "a node was removed or rejoined");
     assert!(!cluster.nodes[0].daemon_log().contains("two machines are"));
     cluster.nodes[0].wait_running("web", 3);
 }
@@ -400,7 +400,7 @@ fn a_node_that_leaves_is_down_at_once() {
     assert!(!cluster.states(0).contains(&(address(1), "unknown".to_owned())));
     cluster.wait_state(0, 1, "down");
     let log = first.daemon_log();
-    let (_, after) = log.rsplit_once("is Ready").expect("it joined");
+    let (_, after) = log.rsplit_once("is Ready").expect("the node joined");
     assert!(after.contains("is Down") && !after.contains("is Unknown"), "{log}");
 }
 
@@ -425,7 +425,7 @@ fn daemon_can_be_stopped_during_a_join() {
     silent.set_nonblocking(true).expect("listener");
     let _connection = cluster.nodes[0].wait("the daemon connects", || silent.accept().ok());
     let refused = cluster.nodes[0].fails(&["init", "--advertise-addr", "10.9.0.1:2379"]);
-    assert!(refused.err.contains("joins a swarm just now"), "{refused:?}");
+    assert!(refused.err.contains("is already joining a swarm"), "{refused:?}");
     let begun = Instant::now();
     cluster.nodes[0].stop_daemon();
     time_budget(begun.elapsed(), Duration::from_secs(5));

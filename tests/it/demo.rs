@@ -21,7 +21,7 @@ impl Drop for Cleaned {
     fn drop(&mut self) {
         let (done, _, error) = demo(&self.0, true);
         if !done {
-            eprintln!("the demo {} is left: {error}", self.0);
+            eprintln!("cannot remove the demo {}: {error}", self.0);
         }
     }
 }
@@ -49,7 +49,7 @@ fn demo_completes_and_cleans_up() {
     drop(cleaned);
     for left in [format!("/run/{name}"), format!("/var/lib/{name}"), format!("/run/netns/{name}-1")]
     {
-        assert!(!Path::new(&left).exists(), "{left} is left");
+        assert!(!Path::new(&left).exists(), "{left} was not removed");
     }
     let (done, _, error) = demo("no/such name", true);
     assert!(!done && error.contains("use at most 20"), "{error}");

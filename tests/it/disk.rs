@@ -94,9 +94,9 @@ fn refused(dir: &TempDir, key: &LogKey, file: &str) {
     let error = Wal::open(&dir.0, key).unwrap_err();
     let text = error.to_string();
     let file = format!("{}/{file}", dir.0.display());
-    assert!(text.starts_with(&file) && text.contains("install that one again"), "{text}");
+    assert!(text.starts_with(&file) && text.contains("reinstall that release"), "{text}");
     let source = std::error::Error::source(&error).unwrap().to_string();
-    assert_eq!(source, format!("feature level {} is not known here", FEATURE_LEVEL + 1));
+    assert_eq!(source, format!("feature level {} is not supported by this release", FEATURE_LEVEL + 1));
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn corrupt_or_truncated_state_file_is_rejected() {
         assert_eq!(found.value, "old");
         assert!(found.from_previous.unwrap().contains("damaged"));
     }
-    for what in ["another release's", "a folder"] {
-        if what == "a folder" {
+    for what in ["newer version", "directory"] {
+        if what == "directory" {
             std::fs::remove_file(&path).unwrap();
             std::fs::create_dir(&path).unwrap();
         } else {

@@ -23,7 +23,7 @@ fn flags_are_applied_to_the_container() {
     let words = ["service", "create", "-q", "-d"].into_iter().chain(flags.split_whitespace());
     let words: Vec<&str> = words.chain(["busybox:1", "sh", "-c", SCRIPT]).collect();
     node.ok(&words);
-    let text = node.wait("the container has told all", || {
+    let text = node.wait("the script finishes", || {
         let text = node.ok(&["service", "logs", "--raw", "all"]);
         text.ends_with("\nend").then_some(text)
     });
@@ -116,7 +116,7 @@ fn unspecified_published_port_is_assigned_and_listed() {
         let port = table.strip_prefix("*:").and_then(|text| text.strip_suffix("->80/tcp"));
         let port: u16 = port.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("{table:?}"));
         assert!(own.contains(&port), "{name}: {port}");
-        node.wait("an answer", || node.get(&format!("127.0.0.1:{port}")));
+        node.wait("a response", || node.get(&format!("127.0.0.1:{port}")));
     }
 }
 
@@ -136,14 +136,14 @@ fn generic_resource_is_assigned_to_one_task_at_a_time() {
     create("one", "cam=1");
     create("disks", "ssd=2");
     let told = |name: &str| {
-        node.wait("it was told", || {
+        node.wait("the task logs its resources", || {
             let text = node.ok(&["service", "logs", "--raw", name]);
             (!text.is_empty()).then_some(text)
         })
     };
     assert_eq!((told("one").as_str(), told("disks").as_str()), ("front", "2"));
     create("two", "cam=1");
-    node.wait("there is no second one", || {
+    node.wait("the second task is pending", || {
         let table = node.ok(&["service", "ps", "--no-trunc", "two"]);
         table.contains("insufficient resources on 1 node").then_some(())
     });
@@ -176,7 +176,7 @@ fn scheduling_follows_device_hotplug() {
     let create = ["service", "create", "-q", "-d", "--name", "cam", "--device", &path];
     node.ok(&[&create[..], &["skep/hello"]].concat());
     let waits = || {
-        node.wait("the device is missed", || {
+        node.wait("the missing device is reported", || {
             let table = node.ok(&["service", "ps", "--no-trunc", "cam"]);
             table.contains("device not available on 1 node").then_some(())
         });

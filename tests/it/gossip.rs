@@ -104,7 +104,7 @@ impl Bed {
         for host in 1..=count {
             self.start(host);
         }
-        self.wait("all see all", SOON, Self::all_see_all);
+        self.wait("membership converges", SOON, Self::all_see_all);
     }
 
     fn all_see_all(&self) -> bool {
@@ -176,17 +176,17 @@ fn a_life_of(count: u8) {
                     .all(|of| bed.member(of, count).unwrap().values.get("load").cloned() == value)
             }
         };
-        bed.wait("the value is there", SOON, seen(Some("7")));
+        bed.wait("the value propagates", SOON, seen(Some("7")));
         // The value becomes visible slightly before the notification.
-        bed.wait("who waits is told", SOON, |_| changes.try_recv().is_ok());
+        bed.wait("the subscriber is notified", SOON, |_| changes.try_recv().is_ok());
         bed.nodes[&count].set("load", "8").unwrap();
-        bed.wait("the value is another", SOON, seen(Some("8")));
+        bed.wait("the update propagates", SOON, seen(Some("8")));
         bed.nodes[&count].remove("load");
-        bed.wait("the value is gone", SOON, seen(None));
+        bed.wait("the removal propagates", SOON, seen(None));
 
         // All members detect a stopped member. Its heartbeat stops while a live member's advances.
         bed.nodes.remove(&2).unwrap().stop();
-        bed.wait("it is seen dead", DEAD_WITHIN, |bed| {
+        bed.wait("the failure is detected", DEAD_WITHIN, |bed| {
             bed.nodes.keys().all(|of| !bed.member(*of, 2).unwrap().alive)
         });
         let heard = |bed: &Bed| -> Vec<_> {
@@ -195,12 +195,12 @@ fn a_life_of(count: u8) {
         let beat = |bed: &Bed| bed.member(1, 3).unwrap().heard.unwrap();
         let (last, before) = (heard(bed), beat(bed));
         thread::sleep(Duration::from_secs(1));
-        assert_eq!(heard(bed), last, "the heart of who is dead");
-        bed.wait("the heart of who is alive", SOON, |bed| beat(bed) > before);
+        assert_eq!(heard(bed), last, "a dead member's heartbeat advanced");
+        bed.wait("a live member's heartbeat advances", SOON, |bed| beat(bed) > before);
 
         // The member rejoins with a new generation and is listed once.
         bed.start(2);
-        bed.wait("it is back", SOON, Bed::all_see_all);
+        bed.wait("the member rejoins", SOON, Bed::all_see_all);
         assert!(
             bed.nodes
                 .keys()
@@ -252,7 +252,7 @@ fn member_with_wrong_key_or_cluster_is_ignored() {
         let old = Gossip::start(bed.config(4, &[1]), keys(7, None)).unwrap();
         let other = Config { cluster: "other".into(), ..bed.config(5, &[1]) };
         let other = Gossip::start(other, keys(1, None)).unwrap();
-        bed.wait("they have knocked", SOON, |bed| {
+        bed.wait("their packets are rejected", SOON, |bed| {
             let counters = bed.nodes[&1].counters();
             counters.get(Counter::Forged) >= 4 && counters.get(Counter::UnknownKey) >= 2
         });
@@ -300,7 +300,7 @@ fn key_rotation_keeps_all_members_alive() {
         };
         bed.wait("both have changed the key", SOON, |bed| refused(bed, 1));
         bed.nodes[&3].set("sealed", "with an old one").unwrap();
-        bed.wait("it is not heard", SOON, |bed| refused(bed, 4));
+        bed.wait("old-key packets are rejected", SOON, |bed| refused(bed, 4));
         assert!(!bed.member(1, 3).unwrap().values.contains_key("sealed"));
     });
 }
@@ -341,7 +341,7 @@ fn invalid_values_and_configs_are_rejected() {
 
         // A state of maximum size reaches another member in chunks.
         bed.start(2);
-        bed.wait("it is all there", SOON, |bed| {
+        bed.wait("the full state arrives", SOON, |bed| {
             bed.member(2, 1).is_some_and(|member| {
                 member.values.len() == 32 && member.values["k"].len() == VALUE_BYTES_MAX
             })
@@ -355,10 +355,10 @@ fn unadmitted_member_is_not_listed() {
         bed.start_all(3);
         let only = |hosts: &[u8]| Nodes::Only(hosts.iter().copied().map(name).collect());
         bed.nodes[&1].admit(only(&[1, 2]));
-        bed.wait("it is gone", SOON, |bed| bed.member(1, 3).is_none());
+        bed.wait("the member is removed", SOON, |bed| bed.member(1, 3).is_none());
         assert!(bed.member(1, 2).unwrap().alive && bed.member(2, 3).unwrap().alive);
         bed.nodes[&1].admit(only(&[1, 2, 3]));
-        bed.wait("it is back", SOON, Bed::all_see_all);
+        bed.wait("the member rejoins", SOON, Bed::all_see_all);
     });
 }
 

@@ -26,7 +26,7 @@ fn task_serves_when_healthy_and_is_replaced_when_unhealthy() {
     node.load_busybox("busybox:test");
     let check = [
         "--health-cmd",
-        "echo >> /tmp/probes; test -e /tmp/well || { echo it is not; exit 1; }",
+        "echo >> /tmp/probes; test -e /tmp/ok || { echo unwell; exit 1; }",
         "--health-interval",
         "1s",
         "--health-retries",
@@ -39,26 +39,26 @@ fn task_serves_when_healthy_and_is_replaced_when_unhealthy() {
         "8080:80",
     ];
     create(&node, "web", &check, &["httpd", "-f", "-p", "80", "-h", "/www"]);
-    let task = node.wait("it starts", || node.tasks("web", "starting").pop());
-    node.wait("more probes have failed than make it unhealthy later", || {
+    let task = node.wait("the task starts", || node.tasks("web", "starting").pop());
+    node.wait("failed probes exceed the retry limit", || {
         let probes = std::fs::read_to_string(root_of(&node, &task).join("tmp/probes"));
         (probes.unwrap_or_default().len() > 2).then_some(())
     });
     assert_eq!(node.tasks("web", "starting").len(), 1);
     assert_eq!(node.get("127.0.0.1:8080"), None, "not in the rotation");
-    std::fs::write(root_of(&node, &task).join("tmp/well"), "").expect("a file");
+    std::fs::write(root_of(&node, &task).join("tmp/ok"), "").expect("a file");
     let running = node.wait_running("web", 1);
     assert_eq!(running[0]["ID"], task["ID"]);
-    node.wait("it serves", || node.get("127.0.0.1:8080"));
+    node.wait("the task responds", || node.get("127.0.0.1:8080"));
 
-    std::fs::remove_file(root_of(&node, &task).join("tmp/well")).expect("a file");
-    let failed = node.wait("it failed", || node.tasks("web", "failed").pop());
+    std::fs::remove_file(root_of(&node, &task).join("tmp/ok")).expect("a file");
+    let failed = node.wait("the task fails", || node.tasks("web", "failed").pop());
     assert_eq!(failed["ID"], task["ID"]);
-    let words = "dockerexec: unhealthy container (its health check exited with 1: it is not)";
+    let words = "dockerexec: unhealthy container (its health check exited with 1: unwell)";
     assert!(err_of(&failed).ends_with(words), "{failed}");
-    let next = node.wait("its successor starts", || node.tasks("web", "starting").pop());
-    std::fs::write(root_of(&node, &next).join("tmp/well"), "").expect("a file");
-    node.wait("its successor serves", || node.get("127.0.0.1:8080"));
+    let next = node.wait("the replacement starts", || node.tasks("web", "starting").pop());
+    std::fs::write(root_of(&node, &next).join("tmp/ok"), "").expect("a file");
+    node.wait("the replacement responds", || node.get("127.0.0.1:8080"));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn hung_probe_fails_and_orphaned_probes_are_killed() {
     let hangs = |seconds: &'static str| ["--health-cmd", seconds, "--health-interval", "1s"];
     let late = ["--health-timeout", "1s", "--health-retries", "1"];
     create(&node, "late", &[&hangs("sleep 5241")[..], &late].concat(), &["sleep", "1000"]);
-    let failed = node.wait("it failed", || node.tasks("late", "failed").pop());
+    let failed = node.wait("the task fails", || node.tasks("late", "failed").pop());
     let words = "dockerexec: unhealthy container (its health check took more than 1 s)";
     assert!(err_of(&failed).ends_with(words), "{failed}");
     node.ok(&["service", "rm", "late"]);
@@ -83,8 +83,8 @@ fn hung_probe_fails_and_orphaned_probes_are_killed() {
     node.kill_daemon();
     node.start_daemon();
     let gone = || (!std::path::Path::new(&format!("/proc/{probe}")).exists()).then_some(());
-    node.wait("the probe of the daemon that died is gone", gone);
-    assert_eq!(node.tasks("long", "starting").len(), 1, "its container goes on");
+    node.wait("the orphaned probe is killed", gone);
+    assert_eq!(node.tasks("long", "starting").len(), 1, "the container must keep running");
     node.ok(&["service", "rm", "long"]);
     node.wait("no probe is left", || process_with(&["sleep 5242"]).is_none().then_some(()));
 }
@@ -105,7 +105,7 @@ fn hung_probes_do_not_block_other_tasks() {
         "10m",
     ];
     create(&node, "hang", &hang, &["sleep", "1000"]);
-    node.wait("all of them are looked at", || {
+    node.wait("every task is probed", || {
         let tasks = node.tasks("hang", "starting");
         let probed = |task: &&serde_json::Value| root_of(&node, task).join("tmp/probed").exists();
         (tasks.iter().filter(probed).count() == 8).then_some(())
@@ -125,7 +125,7 @@ fn the_images_check_is_run_unless_it_is_turned_off_or_replaced() {
     busybox_archive_with(&tarball, "busybox:test", &node.dir, &check);
     node.ok(&["image", "load", "-q", "-i", tarball.to_str().expect("path")]);
     create(&node, "image", &[], &["sleep", "1000"]);
-    let failed = node.wait("it failed", || node.tasks("image", "failed").pop());
+    let failed = node.wait("the task fails", || node.tasks("image", "failed").pop());
     assert!(err_of(&failed).contains("unhealthy container"), "{failed}");
     create(&node, "own", &["--health-cmd", "true"], &["sleep", "1000"]);
     node.wait_running("own", 1);
@@ -154,12 +154,12 @@ fn update_waits_for_new_task_to_be_healthy() {
         "WHAT=one",
     ];
     create(&node, "web", &flags, &["sleep", "1000"]);
-    let first = node.wait("it starts", || node.tasks("web", "starting").pop());
+    let first = node.wait("the task starts", || node.tasks("web", "starting").pop());
     std::fs::write(root_of(&node, &first).join("tmp/one"), "").expect("a file");
     node.wait_running("web", 1);
     node.ok(&["service", "update", "-q", "-d", "--env-add", "WHAT=two", "web"]);
-    let second = node.wait("the new one starts", || node.tasks("web", "starting").pop());
-    assert_eq!(node.wait_running("web", 1)[0]["ID"], first["ID"], "the old one runs on");
+    let second = node.wait("the new task starts", || node.tasks("web", "starting").pop());
+    assert_eq!(node.wait_running("web", 1)[0]["ID"], first["ID"], "the old task must run");
     assert_eq!(node.api("/services/web")["UpdateStatus"]["State"], "updating");
     std::fs::write(root_of(&node, &second).join("tmp/two"), "").expect("a file");
     node.wait("the update is done", || {

@@ -73,7 +73,7 @@ fn missing_prerequisites_are_reported_before_any_change() {
     assert!(refused.code == 1 && refused.err.contains("nothing was changed"), "{refused:?}");
     assert!(
         refused.err.contains("runc ") && !refused.err.contains("overlayfs "),
-        "only what is wrong"
+        "only failed checks are listed"
     );
     assert!(
         !fresh.exists()
@@ -120,7 +120,7 @@ fn upgrade_keeps_tasks_running_and_rolls_back_on_failure() {
     assert_eq!(begun.code, 0, "{begun:?}");
     node.ok(&["service", "create", "-d", "--name", "web", "--publish", "80:80", "skep/hello"]);
     let (runs, first) = (container(&node), daemon(&node));
-    let answers = || node.wait("an answer on port 80", || node.get("127.0.0.1:80"));
+    let answers = || node.wait("a response on port 80", || node.get("127.0.0.1:80"));
     answers();
 
     let new = node.dir.join("new");
@@ -129,7 +129,7 @@ fn upgrade_keeps_tasks_running_and_rolls_back_on_failure() {
     assert_eq!(done.code, 0, "{done:?}");
     assert_eq!(fs::metadata(&program).unwrap().len(), fs::metadata(&new).unwrap().len());
     let second = daemon(&node);
-    assert_ne!(second, first, "another process");
+    assert_ne!(second, first, "the daemon must restart");
     assert_eq!(container(&node), runs);
     answers();
 
@@ -141,7 +141,7 @@ fn upgrade_keeps_tasks_running_and_rolls_back_on_failure() {
     script(&node, &bad, &text);
     let refused = run(&node, &program, &["upgrade", bad.to_str().unwrap()], &data);
     assert_eq!(refused.code, 1, "{refused:?}");
-    for words in ["skep 9 did not get ready", "runs again", "no good"] {
+    for words in ["skep 9 did not become ready", "rolled back", "no good"] {
         assert!(refused.err.contains(words), "{words}: {refused:?}");
     }
     assert_eq!(fs::metadata(&program).unwrap().len(), fs::metadata(&new).unwrap().len());
@@ -203,7 +203,7 @@ fn init_and_join_are_refused_after_late_data_root_mount() {
     must(node.command("mount").args(["--bind"]).arg(&disk).arg(&data));
     for words in [&["init"][..], &["join", "--token", TOKEN, "10.0.0.1:2377"]] {
         let said = node.fails(words);
-        assert!(said.err.contains("start the daemon again"), "{said:?}");
+        assert!(said.err.contains("restart the daemon"), "{said:?}");
     }
     node.kill_daemon();
     node.start_daemon();
@@ -261,7 +261,7 @@ fn daemon_sends_ready_and_watchdog_notifications() {
     let mut all = Vec::new();
     while all.iter().filter(|it| *it == "WATCHDOG=1\n").count() < 3 {
         let mut said = [0; 512];
-        let length = heard.recv(&mut said).expect("it says that it lives");
+        let length = heard.recv(&mut said).expect("a watchdog notification");
         all.push(String::from_utf8_lossy(&said[..length]).into_owned());
     }
     assert_eq!(all[0], "READY=1\n");

@@ -6,7 +6,7 @@
     clippy::unwrap_used,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "tests act on the machine, and what fails there fails the test"
+    reason = "tests use the host directly and panic on failure"
 )]
 
 mod api;

@@ -15,7 +15,7 @@ use crate::service::{kill, task_pid};
 fn web(node: &Node) -> serde_json::Value {
     node.ok(&["service", "create", "-q", "-d", "--name", "web", "-p", "8080:80", "skep/hello"]);
     let task = node.wait_running("web", 1).remove(0);
-    node.wait("an answer", || node.get("127.0.0.1:8080"));
+    node.wait("a response", || node.get("127.0.0.1:8080"));
     task
 }
 
@@ -67,19 +67,19 @@ fn corrupt_task_record_is_rebuilt_and_container_keeps_running() {
     let task = web(&node);
     let record = node.data_root().join("tasks").join(task["ID"].as_str().expect("id")).join("task");
     let whole = std::fs::read(&record).expect("record");
-    for damage in ["flipped", "cut", "gone"] {
+    for damage in ["flipped", "truncated", "missing"] {
         node.stop_daemon();
         let mut bytes = whole.clone();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 0x55;
         match damage {
             "flipped" => std::fs::write(&record, &bytes).expect("record"),
-            "cut" => std::fs::write(&record, &whole[..middle]).expect("record"),
+            "truncated" => std::fs::write(&record, &whole[..middle]).expect("record"),
             _ => std::fs::remove_file(&record).expect("record"),
         }
         node.start_daemon();
         assert_eq!(task_pid(&node.wait_running("web", 1)[0]), task_pid(&task), "{damage}");
-        assert!(node.daemon_log().contains("is made again from the log"), "{}", node.daemon_log());
+        assert!(node.daemon_log().contains("from the Raft log"), "{}", node.daemon_log());
         assert!(std::fs::metadata(&record).is_ok_and(|meta| meta.len() > 100), "{damage}");
         assert!(node.get("127.0.0.1:8080").is_some());
     }
@@ -94,7 +94,7 @@ fn a_log_without_an_identity_is_not_touched() {
         (node.data_root().join("node/identity"), node.data_root().join("node/aside"));
     std::fs::rename(&identity, &aside).expect("rename");
     node.spawn_daemon(&[]);
-    node.wait("the daemon ends", || node.daemon_has_ended().then_some(()));
+    node.wait("the daemon exits", || node.daemon_has_ended().then_some(()));
     node.kill_daemon();
     assert!(node.daemon_log().contains("node/identity is missing"), "{}", node.daemon_log());
     std::fs::rename(&aside, &identity).expect("rename");
@@ -114,7 +114,7 @@ fn corrupt_essential_file_is_named_in_the_error() {
         *bytes.last_mut().expect("bytes") ^= 1;
         std::fs::write(&path, bytes).expect(name);
         node.spawn_daemon(&[]);
-        node.wait("the daemon ends", || node.daemon_has_ended().then_some(()));
+        node.wait("the daemon exits", || node.daemon_has_ended().then_some(()));
         node.kill_daemon();
         let log = node.daemon_log();
         assert!(log.contains(&format!("{name} is damaged")), "{name}: {log}");
@@ -139,7 +139,7 @@ fn a_proxy_that_cannot_be_started_is_tried_again() {
         node.daemon_log().contains("cannot run").then_some(())
     });
     std::fs::rename(&aside, &program).expect("rename");
-    node.wait("the port answers again", || node.get("127.0.0.1:8080"));
+    node.wait("the port responds again", || node.get("127.0.0.1:8080"));
     assert_eq!(node.wait_running("web", 1)[0]["Status"]["Err"], serde_json::Value::Null);
 }
 
@@ -227,7 +227,7 @@ fn pulls_from_a_dead_registry_do_not_hold_up_a_clean_stop() {
         pull.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("pull")
     };
     let pulls: Vec<_> = (0..6).map(pull).collect();
-    node.wait("the registry is asked", || {
+    node.wait("the daemon connects to the registry", || {
         let said = node.command("ss").args(["-Htn", "dport = :5000"]).output().expect("ss");
         (said.stdout.split(|byte| *byte == b'\n').count() > 2).then_some(())
     });
@@ -246,7 +246,7 @@ fn service_with_a_stalled_pull_is_removed_promptly() {
     // The listener never accepts, so requests get no response.
     let dead = crate::net::inside(&netns, || TcpListener::bind("127.0.0.1:5000")).expect("listen");
     node.ok(&["service", "create", "-q", "-d", "--name", "web", "127.0.0.1:5000/nobody:1"]);
-    node.wait("its image is waited for", || {
+    node.wait("the task waits for its image", || {
         let said = node.command("ss").args(["-Htn", "dport = :5000"]).output().expect("ss");
         (!said.stdout.is_empty() && node.tasks("web", "preparing").len() == 1).then_some(())
     });

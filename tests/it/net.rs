@@ -365,7 +365,7 @@ fn flushed_table_is_restored() {
         assert!(!net.repair_table().unwrap());
         sh("nft flush ruleset");
         let b = up(&net, 3, &[1]);
-        assert!(sh("nft list ruleset").contains("10.210.1.2"), "the first task is in it again");
+        assert!(sh("nft list ruleset").contains("10.210.1.2"), "the first task must be restored");
         sh("nft flush ruleset");
         assert!(net.repair_table().unwrap());
         assert!(sh("nft list ruleset").contains("10.210.1.3"));
@@ -380,7 +380,7 @@ fn flushed_table_is_restored() {
             sh("nft flush ruleset");
             let until = Instant::now() + Duration::from_secs(20);
             while !sh("nft list ruleset").contains("10.210.1.2") {
-                assert!(Instant::now() < until, "the table does not come back");
+                assert!(Instant::now() < until, "the table was not restored");
             }
         }
     });
@@ -393,7 +393,7 @@ fn conflicting_routes_and_interfaces_are_reported() {
             "ip link add d0 type veth peer name d1; ip link set d0 up; ip route add 10.210.7.0/24 dev d0",
         );
         let net = root.open();
-        assert!(reached().unwrap().contains(&subnet(7)), "no network is laid over it");
+        assert!(reached().unwrap().contains(&subnet(7)), "the routed subnet must be reserved");
         // A foreign interface already has the name.
         let names = Names::new(&root.config().data_root);
         let link = names.link(task_id(2));
@@ -402,9 +402,9 @@ fn conflicting_routes_and_interfaces_are_reported() {
         ));
         let error = ensure(&net, &task(2, &[1])).unwrap_err();
         assert!(matches!(error, NetError::LinkTaken { .. }), "{error}");
-        assert!(Socket::open().unwrap().link(&link).unwrap().is_some(), "it is not ours to remove");
+        assert!(Socket::open().unwrap().link(&link).unwrap().is_some(), "foreign interface removed");
         net.remove_task(task_id(2)).unwrap();
-        assert!(Socket::open().unwrap().link(&link).unwrap().is_some(), "nor afterwards");
+        assert!(Socket::open().unwrap().link(&link).unwrap().is_some(), "foreign interface removed");
         assert_eq!(root.pins(), 0);
     });
 }

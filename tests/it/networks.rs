@@ -21,7 +21,7 @@ fn look(node: &Node, name: &str, networks: &[&str]) -> String {
     }
     create.extend(["busybox:test", "sh", "-c", LOOK]);
     node.ok(&create);
-    node.wait("the container has looked", || {
+    node.wait("the script finishes", || {
         let seen = node.skep(&["service", "logs", "--raw", name]).out;
         seen.contains("\nseen").then_some(seen)
     })
@@ -63,17 +63,17 @@ fn a_container_has_an_address_and_a_route_on_each_of_its_networks() {
     let at = |address: &str| own.iter().position(|word| *word == address);
     assert!(at(&found[0].2) < at(&found[1].2) && at(&found[0].2).is_some(), "{seen}");
     let gateway = seen.lines().find_map(|line| line.strip_prefix("default via "));
-    let gateway = gateway.expect("a way out").split(' ').next().expect("a gateway");
+    let gateway = gateway.expect("a default route").split(' ').next().expect("a gateway");
     assert!(seen.contains(&format!("nameserver {gateway}\noptions ndots:0\n")), "{seen}");
 
     let seen = look(&node, "inner", &["back"]);
-    assert!(!seen.contains("default"), "an internal network has no way out: {seen}");
+    assert!(!seen.contains("default"), "an internal network has no default route: {seen}");
     assert!(seen.contains("10.99.0.0/24 via "), "{seen}");
     let pings = "ping -c 1 -W 1 192.0.2.77 2>&1; busybox nslookup example.org 2>&1; echo pinged; \
         sleep 600";
     let create = ["service", "create", "-q", "-d", "--name", "out", "--stop-grace-period", "0s"];
     node.ok(&[&create[..], &["--network", "back", "busybox:test", "sh", "-c", pings]].concat());
-    let said = node.wait("it has tried", || {
+    let said = node.wait("the script finishes", || {
         let said = node.skep(&["service", "logs", "--raw", "out"]).out;
         said.contains("pinged").then_some(said)
     });
@@ -117,7 +117,7 @@ fn a_service_with_name_servers_of_its_own_finds_other_services_by_name() {
         let ask = if outside { ask } else { "cat /etc/resolv.conf; echo asked; sleep 600" };
         let own = ["--name", name, "--dns", dns, "busybox:test", "sh", "-c", ask];
         node.ok(&[&create[..], &own].concat());
-        let said = node.wait("it has asked", || {
+        let said = node.wait("the script finishes", || {
             answer_questions(&server);
             let said = node.skep(&["service", "logs", "--raw", name]).out;
             said.contains("\nasked").then_some(said)
@@ -142,7 +142,7 @@ fn networks_keep_clear_of_the_lan_and_of_its_name_servers() {
     ip("link set lan up");
     let pool = ["--default-addr-pool", "10.1.2.0/24", "--default-addr-pool-mask-length", "24"];
     let refused = node.fails(&[&["init", "--advertise-addr", "10.1.2.3"], &pool[..]].concat()).err;
-    assert!(refused.contains("has no room for networks of length 24 beside"), "{refused}");
+    assert!(refused.contains("has no free /24 subnets outside"), "{refused}");
     node.ok(&["init", "--advertise-addr", "10.1.2.3"]);
     let info = node.ok(&["info"]);
     let pool = info.lines().find_map(|line| line.trim().strip_prefix("Default Address Pool: "));
@@ -167,13 +167,13 @@ fn lan_overlapping_a_swarm_network_is_reported() {
     node.ok(&["init", "--default-addr-pool", "10.20.0.0/16"]);
     node.ok(&["service", "create", "-d", "-q", "--name", "web", "-p", "80:80", "skep/hello"]);
     node.wait_running("web", 1);
-    assert!(!node.ok(&["info"]).contains("tasks do not reach"));
+    assert!(!node.ok(&["info"]).contains("tasks cannot reach"));
     for words in ["link add lan type veth peer name cable", "addr add 10.20.0.77/24 dev lan"] {
         assert!(node.command("ip").args(words.split(' ')).status().expect("ip").success());
     }
     assert!(node.command("ip").args(["link", "set", "lan", "up"]).status().expect("ip").success());
     let info = node.skep(&["info"]);
-    let told = "tasks do not reach 10.20.0.0/24, which this node does";
+    let told = "tasks cannot reach the host network 10.20.0.0/24";
     assert!(format!("{}{}", info.out, info.err).contains(told), "{}{}", info.out, info.err);
 }
 
@@ -183,10 +183,10 @@ fn a_port_on_one_address_answers_there_only_and_leaves_the_others_free() {
     for (name, address) in [("one", "127.0.0.2"), ("two", "127.0.0.3")] {
         let port = format!("target=80,published=8080,host_ip={address}");
         node.ok(&["service", "create", "-q", "-d", "--name", name, "-p", &port, "skep/hello"]);
-        let answer = node.wait("an answer", || node.get(&format!("{address}:8080")));
+        let answer = node.wait("a response", || node.get(&format!("{address}:8080")));
         let task = &node.wait_running(name, 1)[0];
         let id = task["ID"].as_str().expect("an id");
-        assert!(answer.contains(&id[..12]), "{answer} is not of {id}");
+        assert!(answer.contains(&id[..12]), "{answer} is not from {id}");
     }
     assert_eq!(node.get("127.0.0.1:8080"), None);
     let every = ["service", "create", "-q", "-d", "--name", "all", "-p", "8080:80", "skep/hello"];
@@ -206,11 +206,11 @@ fn port_on_an_interface_follows_its_addresses() {
     ip("addr add 192.0.2.1/24 dev lan");
     let port = "target=80,published=8080,interface=lan";
     node.ok(&["service", "create", "-q", "-d", "--name", "web", "-p", port, "skep/hello"]);
-    node.wait("an answer", || node.get("192.0.2.1:8080"));
-    assert_eq!(node.get("127.0.0.1:8080"), None, "another link");
+    node.wait("a response", || node.get("192.0.2.1:8080"));
+    assert_eq!(node.get("127.0.0.1:8080"), None, "another interface");
     ip("addr del 192.0.2.1/24 dev lan");
     ip("addr add 192.0.2.7/24 dev lan");
-    node.wait("an answer at the new address", || node.get("192.0.2.7:8080"));
+    node.wait("a response at the new address", || node.get("192.0.2.7:8080"));
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn services_of_one_network_find_each_other_by_name() {
     let idle = ["-o", "encrypted", "-o", "com.docker.network.driver.mtu=1400"];
     let said = node.skep(&[&["network", "create"], &idle[..], &["back"]].concat());
     let told =
-        "WARNING: these options are kept and have no effect: com.docker.network.driver.mtu\n";
+        "WARNING: these options are stored but have no effect: com.docker.network.driver.mtu\n";
     assert_eq!((said.code, said.err.as_str()), (0, told));
     node.ok(&["network", "create", "other"]);
     let create = ["service", "create", "-q", "-d", "--stop-grace-period", "0s", "--name"];
@@ -238,7 +238,7 @@ fn services_of_one_network_find_each_other_by_name() {
     let looked = |name: &str, network: &str| {
         let on = ["--network", network, "busybox:test", "sh", "-c", &ask];
         node.ok(&[&create[..], &[name], &on].concat());
-        node.wait("it has looked", || {
+        node.wait("the script finishes", || {
             let seen = node.skep(&["service", "logs", "--raw", name]).out;
             seen.contains("seen").then_some(seen)
         })
@@ -258,7 +258,7 @@ fn services_of_one_network_find_each_other_by_name() {
         (said.matches("Address: ").count() == 2).then_some(said)
     });
     for task in homes {
-        let places = task["NetworksAttachments"].as_array().expect("places");
+        let places = task["NetworksAttachments"].as_array().expect("attachments");
         let on = |place: &&Value| place["Network"]["Spec"]["Name"] == "back";
         let at = places.iter().find(on).expect("back")["Addresses"][0].as_str().expect("text");
         assert!(said.contains(at.split('/').next().expect("an address")), "{at}: {said}");
@@ -274,7 +274,7 @@ fn a_service_on_the_hosts_network_listens_at_the_hosts_own_addresses() {
     // Use the Docker CLI for this one.
     let docker = Docker::on(&node);
     docker.ok(&[&create[..], &["--name", "own", "--env", "PORT=8080", "skep/hello"]].concat());
-    let answer = node.wait("an answer", || node.get("127.0.0.1:8080"));
+    let answer = node.wait("a response", || node.get("127.0.0.1:8080"));
     let hostname = nix::unistd::gethostname().expect("a name").into_string().expect("text");
     assert_eq!(answer, format!("Hello from {hostname}\n"));
     let shown = node.ok(&["service", "inspect", "--pretty", "own"]);
@@ -284,11 +284,11 @@ fn a_service_on_the_hosts_network_listens_at_the_hosts_own_addresses() {
     let look = "ip -o link; cat /etc/resolv.conf; echo seen; sleep 600";
     let of = ["--stop-grace-period", "0s", "--name", "look", "busybox:test", "sh", "-c", look];
     node.ok(&[&create[..], &of].concat());
-    let seen = node.wait("it has looked", || {
+    let seen = node.wait("the script finishes", || {
         let seen = node.skep(&["service", "logs", "--raw", "look"]).out;
         seen.contains("seen").then_some(seen)
     });
-    assert!(!seen.contains("eth0"), "a link of its own: {seen}");
+    assert!(!seen.contains("eth0"), "unexpected private interface: {seen}");
     assert!(
         seen.contains(&std::fs::read_to_string("/etc/resolv.conf").expect("servers")),
         "{seen}"
@@ -323,7 +323,7 @@ fn an_update_leaves_tasks_alone_that_it_does_not_concern() {
     assert!(node.wait_running("web", 2).iter().any(|task| id(task) == before));
     let dns = "{{json .Spec.TaskTemplate.ContainerSpec.DNSConfig.Nameservers}}";
     let kept = node.ok(&["service", "inspect", "-f", dns, "web"]);
-    assert_eq!(kept, r#"["192.0.2.53","1.1.1.1"]"#, "the first is asked first");
+    assert_eq!(kept, r#"["192.0.2.53","1.1.1.1"]"#, "the order must be preserved");
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn host_gateway_and_internal_network_host_port_work() {
     let ask = "wget -O- http://node:8080; echo asked; sleep 600";
     let create = ["service", "create", "-q", "-d", "--name", "asks", "--host", "node:host-gateway"];
     node.ok(&[&create[..], &["busybox:test", "sh", "-c", ask]].concat());
-    let said = node.wait("it has asked", || {
+    let said = node.wait("the script finishes", || {
         let said = node.skep(&["service", "logs", "--raw", "asks"]).out;
         said.contains("asked").then_some(said)
     });
@@ -361,7 +361,7 @@ fn host_gateway_and_internal_network_host_port_work() {
     node.ok(&[&create[..], &["skep/hello"]].concat());
     let done = node.command("ip").args(["addr", "add", "192.0.2.1/32", "dev", "lo"]).status();
     assert!(done.expect("ip").success());
-    node.wait("an answer to who is no loopback address", || node.get("192.0.2.1:8081"));
+    node.wait("a response on a non-loopback address", || node.get("192.0.2.1:8081"));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// The program under test.
 pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
-/// Longest wait for anything in a test: the machines that run these are small and busy.
+/// Timeout for every wait in a test. It is long because test hosts are slow and busy.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Bounds of the delay between two polls of a condition.
@@ -70,7 +70,7 @@ impl Node {
         // Fixed width, so that no test's path is a prefix of another's.
         let netns = format!("skt{}n{n:04}", std::process::id());
         let dir = std::env::temp_dir().join(&netns);
-        fs::create_dir_all(&dir).expect("test folder");
+        fs::create_dir_all(&dir).expect("test directory");
         must(Command::new("ip").args(["netns", "add", &netns]));
         must(Command::new("ip").args(["-n", &netns, "link", "set", "lo", "up"]));
         prepare(&dir);
@@ -142,7 +142,7 @@ impl Node {
         command
     }
 
-    /// Starts the daemon and waits until it answers.
+    /// Starts the daemon and waits until it responds.
     pub(crate) fn start_daemon(&mut self) {
         self.spawn_daemon(&[]);
         self.wait_ready();
@@ -173,7 +173,7 @@ impl Node {
         self.daemon = Some(command.spawn().expect("daemon"));
     }
 
-    /// Waits until the daemon answers.
+    /// Waits until the daemon responds.
     pub(crate) fn wait_ready(&mut self) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -183,7 +183,7 @@ impl Node {
             if let Some(daemon) = &mut self.daemon
                 && let Some(status) = daemon.try_wait().expect("daemon")
             {
-                panic!("the daemon ended by {status}:\n{}", self.daemon_log());
+                panic!("the daemon exited with {status}:\n{}", self.daemon_log());
             }
             assert!(Instant::now() < deadline, "not ready:\n{}", self.daemon_log());
             pause();
@@ -217,7 +217,7 @@ impl Node {
         pids.filter(is_proxy).collect()
     }
 
-    /// SIGKILL to the daemon alone.
+    /// Sends SIGKILL to the daemon only.
     pub(crate) fn kill_daemon(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             daemon.kill().expect("kill");
@@ -225,7 +225,7 @@ impl Node {
         }
     }
 
-    /// Whether the daemon ended by itself.
+    /// Whether the daemon has exited.
     pub(crate) fn daemon_has_ended(&self) -> bool {
         let pid = nix::unistd::Pid::from_raw(self.daemon_pid());
         let flags = nix::sys::wait::WaitPidFlag::WEXITED
@@ -235,11 +235,11 @@ impl Node {
         status.expect("waitid") != nix::sys::wait::WaitStatus::StillAlive
     }
 
-    /// Starts the daemon again after it has ended by itself.
+    /// Starts the daemon again after it has exited.
     pub(crate) fn start_after_end(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             let status = daemon.wait().expect("wait");
-            assert!(status.success(), "ended by {status}:\n{}", self.daemon_log());
+            assert!(status.success(), "exited with {status}:\n{}", self.daemon_log());
         }
         self.start_daemon();
     }
@@ -251,7 +251,7 @@ impl Node {
             let pid = nix::unistd::Pid::from_raw(i32::try_from(daemon.id()).expect("pid"));
             nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).expect("kill");
             let status = self.wait("the daemon exits", || daemon.try_wait().expect("wait"));
-            assert!(status.success(), "a clean stop ended by {status}:\n{}", self.daemon_log());
+            assert!(status.success(), "the daemon exited with {status}:\n{}", self.daemon_log());
         }
         begun.elapsed()
     }
@@ -340,7 +340,7 @@ impl Node {
             }
             assert!(
                 Instant::now() < deadline,
-                "waited in vain: {what}\n{}\n{}",
+                "timed out waiting for: {what}\n{}\n{}",
                 self.skep(&["service", "ls"]).out,
                 self.daemon_log()
             );
@@ -398,7 +398,7 @@ impl Drop for Node {
         }
         if !std::thread::panicking() {
             assert!(left.is_empty(), "left behind by the node: {left:#?}");
-            assert!(gone.is_ok_and(|status| status.success()), "netns {} stays", self.netns);
+            assert!(gone.is_ok_and(|status| status.success()), "cannot delete netns {}", self.netns);
         }
     }
 }

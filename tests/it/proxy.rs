@@ -201,7 +201,7 @@ fn name_at(at: &str) -> std::io::Result<String> {
 fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     let until = Instant::now() + DEADLINE;
     while !done() {
-        assert!(Instant::now() < until, "never: {what}");
+        assert!(Instant::now() < until, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

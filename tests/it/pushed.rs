@@ -41,7 +41,7 @@ impl Registry {
         let registry = Self { child };
         // Accept any HTTP status, so that this also works when login is required.
         let ask = ["-s", "-m", "5", "-o", "/dev/null", "http://127.0.0.1:5000/v2/"];
-        node.wait("the registry answers", || {
+        node.wait("the registry responds", || {
             node.command("curl").args(ask).status().expect("curl").success().then_some(())
         });
         registry

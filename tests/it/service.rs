@@ -23,7 +23,7 @@ fn bundled_image_runs_serves_scales_and_recovers() {
         "skep/hello",
     ]);
     assert_eq!(id.len(), 25, "{id}");
-    let first = node.wait("an answer", || node.get("127.0.0.1:8080"));
+    let first = node.wait("a response", || node.get("127.0.0.1:8080"));
     assert!(first.starts_with("Hello from "), "{first}");
     assert_eq!(node.get("[::1]:8080"), Some(first), "IPv6 reaches the same task");
 
@@ -40,26 +40,26 @@ fn bundled_image_runs_serves_scales_and_recovers() {
     let victim = tasks.first().expect("a task");
     let (victim_id, pid) = (victim["ID"].clone(), task_pid(victim));
     kill(pid);
-    let after = node.wait("the killed one's successor runs", || {
+    let after = node.wait("the killed task is replaced", || {
         let running = node.tasks("website", "running");
         let replaced = running.len() == 3 && running.iter().all(|task| task["ID"] != victim_id);
         replaced.then_some(running)
     });
     let slots: std::collections::BTreeSet<u64> =
         after.iter().filter_map(|task| task["Slot"].as_u64()).collect();
-    assert_eq!(slots, [1, 2, 3].into(), "the successor has the slot of the dead one");
+    assert_eq!(slots, [1, 2, 3].into(), "the replacement must reuse the slot");
     let failed = node.tasks("website", "failed");
     assert_eq!(failed.len(), 1);
     assert_eq!(failed[0]["Status"]["Err"], "task: non-zero exit (137)");
     let ps = node.ok(&["service", "ps", "website"]);
-    assert!(ps.contains("\\_ website."), "history hangs below its slot:\n{ps}");
+    assert!(ps.contains("\\_ website."), "old tasks must be nested:\n{ps}");
 
     node.ok(&["service", "rm", "website"]);
     node.wait("no task is left", || {
         node.api("/tasks").as_array().is_some_and(Vec::is_empty).then_some(())
     });
     assert_eq!(node.get("127.0.0.1:8080"), None);
-    node.wait("task folders are gone", || {
+    node.wait("task directories are removed", || {
         let folders = std::fs::read_dir(node.data_root().join("tasks")).expect("tasks").count();
         (folders == 0).then_some(())
     });
@@ -106,7 +106,7 @@ fn datagrams_to_a_published_port_reach_the_task_and_are_answered() {
     for (own, to) in [("127.0.0.1:0", "127.0.0.1:5300"), ("[::1]:0", "[::1]:5300")] {
         let client = datagram_socket(node.daemon_pid(), own);
         let mut bytes = [0; 64];
-        node.wait("the question arrives and its answer, too", || {
+        node.wait("a UDP round trip", || {
             client.send_to(b"question", to).expect("send");
             let (len, from) = server.recv_from(&mut bytes).ok()?;
             assert_eq!(&bytes[..len], b"question");
@@ -136,7 +136,7 @@ fn port_conflict_with_another_program_is_reported() {
     assert!(node.ok(&["service", "ps", "--no-trunc", "blocked"]).contains("9090"));
     squatter.kill().expect("kill");
     squatter.wait().expect("wait");
-    node.wait("it recovers by itself", || node.get("127.0.0.1:9090"));
+    node.wait("the service recovers", || node.get("127.0.0.1:9090"));
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn bad_input_changes_nothing() {
         ),
         (
             &["service", "create", "--mount", "type=volume,source=v,target=/a/..", "skep/hello"],
-            "must not hold",
+            "must not contain",
         ),
         (&["service", "create", "--limit-memory", "1x", "skep/hello"], "invalid"),
         (&["service", "create", "--limit-cpu", "0.0001", "skep/hello"], "invalid cpu value"),
@@ -242,7 +242,7 @@ fn bad_input_changes_nothing() {
         let text = format!("{}{}", said.out, said.err);
         assert!(
             text.to_lowercase().contains(&expected.to_lowercase()),
-            "skep {args:?} said {text:?}, not {expected:?}"
+            "skep {args:?} printed {text:?}, not {expected:?}"
         );
     }
     assert_eq!(node.api("/services"), before);
@@ -278,7 +278,7 @@ fn flushed_nftables_rules_are_restored() {
     crate::node::must(node.command("nft").args(["flush", "ruleset"]));
     node.wait("the rules are back", || (rules() == before).then_some(()));
     node.ok(&["leave", "--force"]);
-    assert_eq!(rules(), "", "leave takes them away, and nobody puts them back");
+    assert_eq!(rules(), "", "leave must remove the rules");
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn oom_kills_are_reported() {
         let rest = ["--limit-memory", "16m", "--name", name, "busybox:test", "sh", "-c", &script];
         node.ok(&[&create[..], &rest[..]].concat());
     }
-    node.wait("one ends well", || (node.tasks("coped", "complete").len() == 1).then_some(()));
+    node.wait("one task completes", || (node.tasks("coped", "complete").len() == 1).then_some(()));
     let failed = node.wait("one fails", || node.tasks("gave-up", "failed").pop());
     assert_eq!(failed["Status"]["Err"], "task: non-zero exit (3): OOM killed");
 }
@@ -338,14 +338,14 @@ fn stopping_task_leaves_the_load_balancer_and_gets_its_grace_period() {
     let rest = ["--stop-grace-period", "8s", "busybox:test", "sh", "-c", script];
     node.ok(&[&create[..], &rest[..]].concat());
     let task = node.wait_running("web", 1).remove(0);
-    node.wait("an answer", || node.get("127.0.0.1:8083"));
+    node.wait("a response", || node.get("127.0.0.1:8083"));
     let log =
         node.data_root().join(format!("tasks/{}/log/json.log", task["ID"].as_str().expect("id")));
     let pid = task_pid(&task);
     node.ok(&["service", "scale", "-d", "web=0"]);
     // Keep reading the log until it is removed, to capture its last lines.
     let (mut answered, mut text) = (0.0, String::new());
-    node.wait("its end", || {
+    node.wait("the task exits", || {
         let asked = uptime();
         let mut get = node.command("curl");
         get.args(["-sf", "-m", "0.3", "-o", "/dev/null", "http://127.0.0.1:8083/"]);
@@ -365,7 +365,7 @@ fn stopping_task_leaves_the_load_balancer_and_gets_its_grace_period() {
     let terms = times("term");
     assert_eq!(terms.len(), 1, "{text}");
     // SIGTERM is sent after the task left the load balancer, so no later request succeeds.
-    assert!(answered <= terms[0], "a request of {answered}, the signal at {}", terms[0]);
+    assert!(answered <= terms[0], "request at {answered}, signal at {}", terms[0]);
     let last = times("beat").pop().expect("beats");
     assert!(last - terms[0] > 5.0, "killed {} s after its signal", last - terms[0]);
     assert!(ended - terms[0] < 30.0, "killed at {ended}, signal at {}", terms[0]);

@@ -43,7 +43,7 @@ fn missing_image_is_pulled_and_then_needs_no_registry() {
     node.ok(&["service", "scale", "web=2"]);
     let victim = crate::service::task_pid(&node.wait_running("web", 2)[0]);
     crate::service::kill(victim);
-    node.wait("a successor runs without a registry", || {
+    node.wait("a replacement runs without a registry", || {
         let running = node.tasks("web", "running");
         let fresh = running.iter().all(|task| crate::service::task_pid(task) != victim);
         (running.len() == 2 && fresh).then_some(())
@@ -81,7 +81,7 @@ fn pull_failure_is_reported_and_retried() {
 
     let _registry = Registry::start(&node);
     // Reachable, but without the image.
-    node.wait("the registry is asked", || {
+    node.wait("the registry reports the missing image", || {
         let tasks = node.tasks("web", "rejected");
         let told = |task: &serde_json::Value| {
             task["Status"]["Err"].as_str().is_some_and(|err| err.contains("manifest unknown"))
@@ -89,7 +89,7 @@ fn pull_failure_is_reported_and_retried() {
         tasks.iter().any(told).then_some(())
     });
     build_and_push(&node, "web:v1", "late\n");
-    node.wait("it runs", || node.get("127.0.0.1:8080").filter(|body| body == "late\n"));
+    node.wait("the task runs", || node.get("127.0.0.1:8080").filter(|body| body == "late\n"));
 }
 
 #[test]
@@ -167,6 +167,6 @@ fn unresponsive_registry_blocks_only_its_own_tasks() {
     node.ok(&["service", "create", "-q", "-d", "--name", "live", "busybox:test", "sleep", "1000"]);
     node.wait_running("live", 1);
     time_budget(begun.elapsed(), Duration::from_secs(20));
-    assert_eq!(node.tasks("dead0", "preparing").len(), 1, "its pull goes on meanwhile");
+    assert_eq!(node.tasks("dead0", "preparing").len(), 1, "the stalled pull must continue");
     drop(dead);
 }

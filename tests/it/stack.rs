@@ -96,7 +96,7 @@ fn a_stack_is_deployed_in_order_updated_and_removed() {
     assert_eq!(project.changes(&["--dry-run"]), each("Would create"));
     assert_eq!(project.state(), empty);
     assert_eq!(project.changes(&[]), each("Creating"));
-    // `web` asks only once, so it started after `db` was healthy, which started after `migrate`.
+    // `web` queries `db` only once, so it started after `db` was healthy, which started after `migrate`.
     project.wait_for_log("web", "migrated one {{.Name}}/1/hi welcome");
     node.wait("the port", || node.get("127.0.0.1:8080"));
     assert_eq!(node.get("127.0.0.2:8080"), None, "the port is published on one address");

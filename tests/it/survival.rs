@@ -163,9 +163,9 @@ fn kills_at_random_moments_lose_and_duplicate_nothing() {
         if scale.wait().expect("scale").success() {
             acknowledged = target;
         }
-        assert!(node.get("127.0.0.1:8080").is_some(), "the port answers without a daemon");
+        assert!(node.get("127.0.0.1:8080").is_some(), "the port must respond without a daemon");
         node.start_daemon();
-        assert_eq!(pids(&node, "steady"), steady, "round {round}: the same processes go on");
+        assert_eq!(pids(&node, "steady"), steady, "round {round}: tasks were restarted");
         let spec = node.api("/services/busy");
         let replicas = spec["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64();
         assert!(
@@ -277,7 +277,7 @@ fn daemon_recovers_from_a_crash_during_proxy_startup() {
     node.wait("the daemon dies", || node.daemon_has_ended().then_some(()));
     node.kill_daemon();
     node.start_daemon();
-    node.wait("an answer", || node.get("127.0.0.1:8080"));
+    node.wait("a response", || node.get("127.0.0.1:8080"));
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn load_sees_no_error_over_kills_and_an_upgrade() {
         "skep/hello",
     ]);
     node.wait_running("web", 2);
-    node.wait("an answer", || node.get("127.0.0.1:8080"));
+    node.wait("a response", || node.get("127.0.0.1:8080"));
     let mut load = node
         .command("wrk")
         // By default wrk counts a response slower than two seconds as an error.
@@ -357,7 +357,7 @@ fn container_that_exits_while_the_daemon_is_down_is_replaced() {
     node.kill_daemon();
     crate::service::kill(task_pid(&old[0]));
     node.start_daemon();
-    node.wait("a successor runs", || {
+    node.wait("a replacement runs", || {
         let running = node.tasks("web", "running");
         (running.len() == 1 && running[0]["ID"] != old[0]["ID"]).then_some(())
     });
@@ -404,7 +404,7 @@ fn after_a_reboot_the_last_known_set_runs_again() {
     let took = reboot(&mut node);
     println!("ten tasks run {took:.2?} after the daemon's start; the first time: {first:.2?}");
     time_budget(took, limit);
-    node.wait("an answer", || node.get("127.0.0.1:8080"));
+    node.wait("a response", || node.get("127.0.0.1:8080"));
 }
 
 #[test]

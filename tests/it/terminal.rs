@@ -53,7 +53,7 @@ impl Terminal {
             assert!(Instant::now() < deadline, "no {wanted:?} in {:?}", self.text);
             pause();
         }
-        let (before, rest) = self.text.split_once(wanted).expect("it is there");
+        let (before, rest) = self.text.split_once(wanted).expect("a match");
         let (before, rest) = (before.to_owned(), rest.to_owned());
         self.text = rest;
         before

@@ -62,7 +62,7 @@ fn root_rotation_completes_when_every_node_has_the_new_root() {
     assert_eq!(swarm["Spec"]["CAConfig"]["NodeCertExpiry"], 3_u64 * 3_600_000_000_000);
     cluster.nodes[2].start_daemon();
     let first = &cluster.nodes[0];
-    first.wait("the new root alone is trusted", || {
+    first.wait("the rotation completes", || {
         (first.api("/swarm")["RootRotationInProgress"] != true).then_some(())
     });
     let new_root = first.ok(&["ca"]);
@@ -74,7 +74,7 @@ fn root_rotation_completes_when_every_node_has_the_new_root() {
         (cluster.nodes[1].skep(&["node", "ls"]).code == 0).then_some(())
     });
     let refused = cluster.nodes[3].fails(&["join", "--token", &old_token, &address(0)]);
-    assert!(refused.err.contains("the join token is not of the swarm"), "{refused:?}");
+    assert!(refused.err.contains("the join token is not for the swarm"), "{refused:?}");
     let token = first.ok(&["join-token", "-q", "worker"]);
     cluster.nodes[3].ok(&["join", "--token", &token, &address(0)]);
     cluster.wait_state(0, 3, "ready");
@@ -185,7 +185,7 @@ fn clocks_in_1970_at_init_and_at_join() {
     // Correcting the manager's clock does not invalidate the certificates it issued.
     let before = certificate(&cluster.nodes[1]);
     clocks.set(0, 0);
-    cluster.nodes[1].wait("it has another certificate", || {
+    cluster.nodes[1].wait("the certificate is reissued", || {
         (certificate(&cluster.nodes[1]) != before).then_some(())
     });
     for n in 1..3 {
@@ -216,7 +216,7 @@ fn node_offline_for_120_days_renews_and_serves() {
     for (n, before) in before.iter().enumerate() {
         cluster.wait_state(0, n, "ready");
         let node = &cluster.nodes[n];
-        node.wait("it has renewed", || (certificate(node) != *before).then_some(()));
+        node.wait("the certificate is renewed", || (certificate(node) != *before).then_some(()));
     }
     let create =
         ["service", "create", "--detach", "--name", "web", "--mode", "global", "skep/hello"];
@@ -233,7 +233,7 @@ fn a_clock_that_goes_14_years_ahead_and_comes_back() {
     for days in [14 * 365, 0] {
         let before = certificate(&cluster.nodes[1]);
         clocks.set(0, days);
-        cluster.nodes[1].wait("all is issued anew", || {
+        cluster.nodes[1].wait("the certificate is reissued", || {
             (certificate(&cluster.nodes[1]) != before).then_some(())
         });
         cluster.nodes[1].stop_daemon();
@@ -278,7 +278,7 @@ fn certificate_is_renewed_between_half_life_and_expiry() {
         cluster.wait_state(0, 1, "ready");
         let node = &cluster.nodes[1];
         if renewed {
-            node.wait("it has renewed", || (certificate(node) != first).then_some(()));
+            node.wait("the certificate is renewed", || (certificate(node) != first).then_some(()));
         } else {
             assert!(certificate(node) == first, "after {minutes} minutes of 60");
         }
@@ -305,7 +305,7 @@ fn demoted_manager_cannot_request_logs_or_exec_with_its_old_certificate() {
     let second = &cluster.nodes[1];
     let old = Credentials::read(&second.data_root(), None).unwrap().unwrap();
     for call in [Call::Logs, Call::Exec] {
-        second.wait("it may as a manager", || answered(&cluster, &old, call).ok());
+        second.wait("a manager is authorized", || answered(&cluster, &old, call).ok());
     }
     cluster.nodes[0].ok(&["node", "demote", &cluster.id(1)]);
     for call in [Call::Logs, Call::Exec] {
@@ -314,6 +314,6 @@ fn demoted_manager_cannot_request_logs_or_exec_with_its_old_certificate() {
             Ok(()) => None,
             Err(other) => panic!("{call:?}: {other}"),
         };
-        second.wait("it may no more", refused);
+        second.wait("the demoted node is refused", refused);
     }
 }

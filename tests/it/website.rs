@@ -37,11 +37,11 @@ fn nginx_service_runs_scales_updates_and_is_removed() {
     for address in ["127.0.0.1:8080", "[::1]:8080"] {
         assert_eq!(node.get(address).as_deref(), Some("Welcome to nginx!\n"), "{address}");
     }
-    assert_eq!(hosts(&node).len(), 2, "both answer");
+    assert_eq!(hosts(&node).len(), 2, "both tasks must respond");
 
     let said = node.ok(&["service", "scale", "website=3"]);
     assert!(said.contains("website scaled to 3"), "{said}");
-    node.wait("all three answer", || (hosts(&node).len() == 3).then_some(()));
+    node.wait("all three respond", || (hosts(&node).len() == 3).then_some(()));
     let ps = node.ok(&["service", "ps", "website"]);
     let running = ps.lines().filter(|line| line.contains(image) && line.contains(" Running "));
     assert_eq!(running.count(), 3, "{ps}");

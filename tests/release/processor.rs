@@ -3,7 +3,7 @@
 //!
 //! A user-mode emulator exposes too little of the kernel to run the daemon, and full-system
 //! emulators have newer CPUs, which select different cipher code. `release.sh` builds this like the
-//! release binary and runs it as `processor FOLDER IMAGE`.
+//! release binary and runs it as `processor DIR IMAGE`.
 
 #![allow(
     unsafe_code,
@@ -12,7 +12,7 @@
     clippy::disallowed_types,
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "a test: it acts on the machine, and what fails there fails it"
+    reason = "test: performs I/O, forks and panics on errors"
 )]
 
 use std::fs;
@@ -40,7 +40,7 @@ const NOW: Wall = Wall(70 * 365 * 86_400_000_000);
 
 fn main() {
     let words: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
-    let [folder, image] = &words[..] else { panic!("a folder and an image are needed") };
+    let [folder, image] = &words[..] else { panic!("usage: processor DIR IMAGE") };
     // The order matters: forking is only safe while the process has a single thread.
     a_log_is_recovered_after_a_crash(folder);
     println!("log recovered");

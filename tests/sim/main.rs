@@ -12,7 +12,7 @@
     clippy::exit,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a test: what fails fails the test, and seeds come from the environment"
+    reason = "test code: a panic fails the test, and seeds come from the environment"
 )]
 
 extern crate skep_sim as skep;

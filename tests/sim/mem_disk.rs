@@ -153,7 +153,7 @@ impl MemDisk {
         let call = state.calls;
         state.calls += 1;
         if state.crash_at.is_some_and(|at| call >= at) {
-            return Err(io::Error::other("the machine stopped"));
+            return Err(io::Error::other("simulated crash"));
         }
         Ok(state.faults.get(&call).copied())
     }
@@ -254,7 +254,7 @@ impl Disk for MemDisk {
         let inode = &mut self.0.borrow_mut().inodes[*file];
         if fault == Some(Fault::Broken) {
             inode.believed_clean = true;
-            return Err(io::Error::other("the disk did not keep it"));
+            return Err(io::Error::other("simulated sync failure"));
         }
         if !inode.believed_clean {
             inode.durable.clone_from(&inode.now);
@@ -295,7 +295,7 @@ impl Disk for MemDisk {
 
     fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
         if self.call()? == Some(Fault::Broken) {
-            return Err(io::Error::other("the disk did not keep it"));
+            return Err(io::Error::other("simulated sync failure"));
         }
         let state = &mut *self.0.borrow_mut();
         state.durable_names = state.names.clone();

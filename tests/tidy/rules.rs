@@ -32,17 +32,17 @@ fn every_rule_passes_on_a_tidy_tree() {
 #[test]
 fn edges() {
     let host = "//! x\n\nuse crate::{base::id, logic};";
-    let want = ["src/host/a.rs:3: host must not name logic"];
+    let want = ["src/host/a.rs:3: host must not use logic"];
     check("edges", &[("src/host/a.rs", host)], &want);
     let logic = "//! x\nfn f() { skep::host::disk::open() }";
-    let want = ["src/logic/a/b.rs:2: logic must not name host"];
+    let want = ["src/logic/a/b.rs:2: logic must not use host"];
     check("edges", &[("src/logic/a/b.rs", logic)], &want);
     let shim = "//! x\nuse super::model::a;";
-    check("edges", &[("src/shim/mod.rs", shim)], &["src/shim/mod.rs:2: shim must not name model"]);
+    check("edges", &[("src/shim/mod.rs", shim)], &["src/shim/mod.rs:2: shim must not use model"]);
     check("edges", &[("src/shim/a.rs", shim)], &[]);
     let hello = "use crate::base::a;\nuse crate::cli::b;";
-    check("edges", &[("src/hello.rs", hello)], &["src/hello.rs:2: hello must not name cli"]);
-    let new = ["src/extra/mod.rs: module extra is not in the table of edges"];
+    check("edges", &[("src/hello.rs", hello)], &["src/hello.rs:2: hello must not use cli"]);
+    let new = ["src/extra/mod.rs: module extra is not in the dependency table"];
     check("edges", &[("src/extra/mod.rs", "")], &new);
     check("edges", &[("src/main.rs", "use skep::{cli, daemon, shim};")], &[]);
 }
@@ -70,7 +70,7 @@ fn purity() {
 
 #[test]
 fn module_docs() {
-    let want = ["src/a.rs: does not begin with //! and what it is"];
+    let want = ["src/a.rs: missing module doc comment (//!)"];
     check("module_docs", &[("src/a.rs", "\n// no\n//! late"), ("src/b.rs", "\n//! it is")], &want);
 }
 
@@ -81,7 +81,7 @@ fn unfinished() {
     check("unfinished", &[("src/a.rs", text)], &want);
     let text = concat!("use super::super::a;\n// TO", "DO: more\n// TO", "DO(#7): more\n");
     let want = [
-        "src/a.rs:1: climbs twice; name it from crate::",
+        "src/a.rs:1: nested super; use a crate:: path",
         concat!("src/a.rs:2: TO", "DO without (#issue)"),
     ];
     check("unfinished", &[("src/a.rs", text)], &want);
@@ -95,7 +95,7 @@ fn facades() {
     check("facades", &[("src/daemon/a.rs", text), ("src/host/gossip/a.rs", text)], &want);
     let text = "//! x\nuse skep::host;\nfn f() { unsafe { g() } }";
     let want = [
-        "src/compat/tokio/lib.rs:2: a facade must not name skep",
+        "src/compat/tokio/lib.rs:2: a facade must not use skep",
         "src/compat/tokio/lib.rs: does not forbid unsafe code",
     ];
     check("facades", &[("src/compat/tokio/lib.rs", text)], &want);
@@ -106,7 +106,7 @@ fn facades() {
 #[test]
 fn top_level() {
     let files = [("notes.txt", ""), (".ci/run", ""), ("docs/a.md", ""), ("tests/run.sh", "")];
-    let want = ["docs: does not belong at the top", "notes.txt: does not belong at the top"];
+    let want = ["docs: unexpected top-level entry", "notes.txt: unexpected top-level entry"];
     check("top_level", &files, &want);
 }
 
@@ -117,7 +117,7 @@ fn lock_file() {
         "{LOCK}[[package]]\nname = \"mio\"\n{registry}[[package]]\nname = \"tokio\"\n\
          [[package]]\nname = \"tokio-util\"\n{registry}"
     );
-    let want = ["Cargo.lock: mio must not come in", "Cargo.lock: tokio-util comes from a registry"];
+    let want = ["Cargo.lock: mio is banned", "Cargo.lock: tokio-util comes from a registry"];
     check("lock_file", &[("Cargo.lock", &lock)], &want);
     check("lock_file", &[], &["Cargo.lock: is missing"]);
 }

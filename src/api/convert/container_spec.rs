@@ -169,7 +169,7 @@ fn bind_kind(
         return refuse("ReadOnlyNonRecursive and ReadOnlyForceRecursive");
     }
     if bind.non_recursive {
-        return refuse("NonRecursive leaves nothing below that could be read-only or writable");
+        return refuse("NonRecursive excludes submounts, so they cannot be read-only or writable");
     }
     if forced && propagation != Propagation::Rprivate {
         return refuse("ReadOnlyForceRecursive needs the propagation rprivate");
@@ -318,12 +318,12 @@ mod tests {
             let parsed = mount(asked.clone()).unwrap();
             let is_plain = matches!(parsed.kind, MountKind::Bind { .. });
             assert_eq!(is_plain, !writable && !forced);
-            assert_eq!(crate::api::convert::container::mount(&parsed), asked, "inspect shows it");
+            assert_eq!(crate::api::convert::container::mount(&parsed), asked, "round trip");
         }
         for (asked, why) in [
             (asked(false, true, false, |_| {}), "need ReadOnly"),
             (asked(true, true, true, |_| {}), "ReadOnlyNonRecursive and ReadOnlyForceRecursive"),
-            (asked(true, false, true, |it| it.non_recursive = true), "NonRecursive leaves"),
+            (asked(true, false, true, |it| it.non_recursive = true), "NonRecursive excludes"),
             (asked(true, false, true, |it| it.propagation = "rslave".into()), "rprivate"),
         ] {
             let refused = mount(asked).unwrap_err().to_string();

@@ -223,7 +223,7 @@ fn port(port: json::PortConfig) -> Result<Port, ApiError> {
         protocol: match port.protocol.as_str() {
             "" | "tcp" => Protocol::Tcp,
             "udp" => Protocol::Udp,
-            "sctp" => return Err(ApiError::unimplemented("publishing ports of SCTP")),
+            "sctp" => return Err(ApiError::unimplemented("publishing SCTP ports")),
             other => return Err(invalid(format!("invalid protocol: \"{other}\""))),
         },
         target: number(port.target_port)?,

@@ -61,7 +61,7 @@ pub(super) fn tell_full(stream: &Async<UnixStream>, limit: usize) -> bool {
     match stream.get_ref().write_all(text.as_bytes()) {
         Ok(()) => true,
         Err(error) => {
-            log::debug!("turning an API client away: {error}");
+            log::debug!("cannot send 503 to a rejected API client: {error}");
             false
         }
     }
@@ -183,11 +183,11 @@ async fn exchange(
     };
     let upstream = match Async::<UnixStream>::connect(&shared.upstream).await {
         Ok(upstream) => upstream,
-        Err(error) => return Err(Refusal::new(500, format!("reaching the API server: {error}"))),
+        Err(error) => return Err(Refusal::new(500, format!("cannot reach the API server: {error}"))),
     };
     let text = head.to_upstream(id, framing);
     if let Err(error) = (&upstream).write_all(text.as_bytes()).await {
-        return Err(Refusal::new(500, format!("passing the request on: {error}")));
+        return Err(Refusal::new(500, format!("cannot forward the request: {error}")));
     }
 
     let progress = Progress::default();
@@ -241,13 +241,13 @@ fn wants_duplex(path: &str) -> bool {
 
 pub(super) fn too_many_streams(limit: usize) -> String {
     format!(
-        "too many streams: {limit} followed logs, pulls and loads are under way; end one of them, \
+        "too many streams: {limit} followed logs, pulls and loads are in progress; stop one, \
          or try again later"
     )
 }
 
 pub(super) fn too_large(limit: u64) -> Refusal {
-    Refusal::new(413, format!("the request's body is too large: at most {limit} bytes are taken"))
+    Refusal::new(413, format!("the request's body is too large: the limit is {limit} bytes"))
 }
 
 /// Forwards a request body upstream.
@@ -322,7 +322,7 @@ async fn pass_answer(
     progress: &Progress,
     write_time: Duration,
 ) -> Result<bool, Refusal> {
-    let broken = || Refusal::new(500, "the API server ended without an answer");
+    let broken = || Refusal::new(500, "the API server sent no valid response");
     let mut buffer = Vec::new();
     let head: ResponseHead = loop {
         match head::parse_response(&buffer, &request.method) {
@@ -409,7 +409,7 @@ pub(super) async fn write(
     bytes: &[u8],
     limit: Duration,
 ) -> Result<(), Refusal> {
-    let gone = || Refusal::new(499, "the client is gone");
+    let gone = || Refusal::new(499, "the client disconnected");
     let (mut rest, mut writer) = (bytes, stream);
     while !rest.is_empty() {
         let deadline = Instant::now() + limit;

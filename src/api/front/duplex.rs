@@ -109,7 +109,7 @@ fn finds_keys_itself(head: &RequestHead) -> bool {
 async fn leave(id: &str, control: Sender<ExecWord>, said: Receiver<ExecWord>, shared: &Shared) {
     // If the process has exited, its exit status is already queued.
     if control.send(ExecWord::Detach).await.is_err() {
-        log::trace!("exec {id} has ended before it was left");
+        log::trace!("exec {id} exited before the client detached");
     }
     shared.api.execs.kept(id, control, said);
 }
@@ -156,7 +156,7 @@ async fn body(
         }
         match before(deadline, read_more(stream, buffer, COPY_BYTES)).await {
             Some(Ok(1..)) => {}
-            Some(Ok(0) | Err(_)) => return Err(Refusal::new(499, "the client is gone")),
+            Some(Ok(0) | Err(_)) => return Err(Refusal::new(499, "the client disconnected")),
             None => return Err(Refusal::new(408, "the request's body did not arrive in time")),
         }
     }
@@ -198,7 +198,7 @@ async fn alone(
 }
 
 /// Error message for an exec channel that closed without an exit status.
-const BUSY: &str = "the daemon is busy, or its way to the node broke: try again";
+const BUSY: &str = "the daemon is busy, or lost its connection to the node: try again";
 
 /// Forwards client input until EOF or the detach keys.
 async fn type_in(
@@ -225,7 +225,7 @@ async fn type_in(
                 match or(sent, vanished).await {
                     Some(Ok(())) => {}
                     // The process has exited; the output channel reports that.
-                    Some(Err(_)) => log::trace!("a process takes nothing more"),
+                    Some(Err(_)) => log::trace!("exec input dropped: the process has exited"),
                     None => return Typed::Over,
                 }
             }

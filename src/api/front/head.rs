@@ -62,7 +62,7 @@ pub(super) enum HeadError {
     #[error("malformed HTTP request: the path or a header is not ASCII")]
     NotAscii,
     /// The body length is invalid or specified more than once.
-    #[error("malformed HTTP request: the body's length is not clear")]
+    #[error("malformed HTTP request: invalid or ambiguous body length")]
     Framing,
     /// A transfer coding other than `chunked`.
     #[error("unsupported transfer encoding")]

@@ -265,7 +265,7 @@ fn evict(shared: &Shared) -> bool {
     let Some((_, id)) = oldest else {
         return false;
     };
-    log::debug!("API connection {id}: ended to make room");
+    log::debug!("API connection {id}: evicted at the connection limit");
     let entry = shared.table.borrow_mut().remove(&id);
     entry.is_some()
 }

@@ -93,7 +93,7 @@ pub(super) fn pull(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiError> {
     let platform = match call.query.text("platform") {
         "" => None,
         text => Some(Platform::parse(text).ok_or_else(|| {
-            ApiError::invalid(format!("invalid platform {text:?}: it is OS/ARCHITECTURE[/VARIANT]"))
+            ApiError::invalid(format!("invalid platform {text:?}: expected OS/ARCHITECTURE[/VARIANT]"))
         })?),
     };
     let (name, tag) = (call.query.text("fromImage"), call.query.text("tag"));
@@ -151,7 +151,7 @@ pub(super) fn distribution(api: &Api, name: &str, call: &Call<'_>) -> Result<Rep
     let reference = reference(name)?;
     if reference.is_hello() {
         // Each node builds this image itself, so its digest is meaningless on other nodes.
-        return Err(ApiError::not_found(format!("{name} is packed by each node itself")));
+        return Err(ApiError::not_found(format!("{name} is built locally on each node")));
     }
     let credentials = registry_auth::from_header(call)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &reference));

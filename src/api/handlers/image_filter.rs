@@ -59,7 +59,7 @@ fn moment(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiError>
         (Ok(whole), Some(Ok(nanos))) => jiff::Timestamp::new(whole, nanos).ok(),
         _ => None,
     };
-    let bad = || ApiError::invalid(format!("invalid filter 'until=[{text}]': it is no time"));
+    let bad = || ApiError::invalid(format!("invalid filter 'until=[{text}]': not a valid time"));
     seconds.or_else(|| text.parse().ok()).ok_or_else(bad)
 }
 

@@ -116,7 +116,7 @@ fn options(query: &Query, tty: bool) -> Result<Options, ApiError> {
         text => match text.parse::<i64>() {
             Ok(count) => u64::try_from(count).ok(),
             Err(_) => {
-                let text = format!("invalid tail value \"{text}\": a whole number or \"all\"");
+                let text = format!("invalid tail value \"{text}\": expected an integer or \"all\"");
                 return Err(ApiError::invalid(text));
             }
         },
@@ -147,7 +147,7 @@ fn time(query: &Query, name: &str) -> Result<Option<i128>, ApiError> {
         (Ok(secs), Some(Ok(nanos))) => Some(i128::from(secs) * 1_000_000_000 + i128::from(nanos)),
         _ => text.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_nanosecond),
     };
-    let bad = || ApiError::invalid(format!("invalid value for \"{name}\": \"{text}\" is no time"));
+    let bad = || ApiError::invalid(format!("invalid value for \"{name}\": \"{text}\" is not a time"));
     parsed.map(|nanos| Some(nanos).filter(|nanos| *nanos != 0)).ok_or_else(bad)
 }
 
@@ -533,7 +533,7 @@ mod tests {
         assert_eq!(out[..8], [1, 0, 0, 0, 0, 0, 0, 38]);
         assert_eq!(&out[8..], text);
         encode(&TaskLine { is_stderr: true, ..line.clone() }, "", &asked, &mut out);
-        assert_eq!(out.len(), 8 + text.len(), "stderr was not asked for");
+        assert_eq!(out.len(), 8 + text.len(), "stderr was not requested");
         (asked.tty, asked.timestamps, asked.details) = (true, false, false);
         out.clear();
         encode(&line, "a=b", &asked, &mut out);

@@ -31,8 +31,8 @@ pub(super) fn tell(engine: &dyn Engine) -> Result<Reply, ApiError> {
 fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
     let totals = &stats.totals;
     for (name, kind, help, value) in [
-        ("connections", GAUGE, "TCP connections that are open.", totals.flows),
-        ("udp_clients", GAUGE, "UDP clients that are remembered.", totals.sessions),
+        ("connections", GAUGE, "Open TCP connections.", totals.flows),
+        ("udp_clients", GAUGE, "Tracked UDP sessions.", totals.sessions),
         (
             "pauses_total",
             COUNTER,
@@ -49,7 +49,7 @@ fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
         (
             "port_clients_total",
             COUNTER,
-            "Clients that a published port has had.",
+            "Total clients of a published port.",
             ports(|it| it.total),
         ),
         ("port_received_bytes_total", COUNTER, "Bytes from its clients.", ports(|it| it.bytes_in)),
@@ -57,10 +57,10 @@ fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
         (
             "port_dial_failures_total",
             COUNTER,
-            "Tasks that did not answer.",
+            "Failed connection attempts to tasks.",
             ports(|it| it.dial_failures),
         ),
-        ("port_unserved_total", COUNTER, "Clients that no task answered.", ports(|it| it.unserved)),
+        ("port_unserved_total", COUNTER, "Clients that no task accepted.", ports(|it| it.unserved)),
     ] {
         family(out, name, kind, help, "port", values)?;
     }
@@ -71,7 +71,7 @@ fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
         (
             "node_streams_accepted_total",
             COUNTER,
-            "Streams that tasks of another node have accepted: no others are lost with it.",
+            "Streams accepted by another node's tasks. Only these are lost if the node fails.",
             nodes(|it| it.accepted),
         ),
         ("node_links", GAUGE, "Connections to another node's proxy.", nodes(|it| it.links)),

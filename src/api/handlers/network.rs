@@ -82,7 +82,7 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
             Ok(Reply::json_with(201, &made))
         }
         Done::Done | Done::View(_) => {
-            Err(ApiError::new(500, "the manager made something else than a network"))
+            Err(ApiError::new(500, "the manager did not return the network's ID"))
         }
     }
 }
@@ -92,7 +92,7 @@ fn without_effect(wanted: &NetworkSpec) -> String {
     let idle = wanted.options.keys().filter(|option| *option != "encrypted");
     match &*idle.map(String::as_str).collect::<Vec<_>>().join(", ") {
         "" => String::new(),
-        idle => format!("these options are kept and have no effect: {idle}"),
+        idle => format!("these options are stored but have no effect: {idle}"),
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiEr
         }
         match engine.command(Command::RemoveNetwork { id: network.id }) {
             Ok(_) => report.networks_deleted.push(network.name.clone()),
-            Err(error) => log::debug!("pruning networks: {} stays: {error}", network.name),
+            Err(error) => log::debug!("cannot prune network {}: {error}", network.name),
         }
     }
     Ok(Reply::json(&report))
@@ -173,13 +173,13 @@ fn check_kind(asked: &json::NetworkCreate) -> Result<(), ApiError> {
         other => return Err(ApiError::not_found(format!("plugin \"{other}\" not found"))),
     }
     let refused = [
-        (!matches!(asked.scope.as_str(), "" | "swarm"), "networks of another scope than swarm"),
+        (!matches!(asked.scope.as_str(), "" | "swarm"), "network scopes other than swarm"),
         (asked.enable_ipv6 == Some(true), "networks with IPv6 addresses"),
         (asked.enable_ipv4 == Some(false), "networks without IPv4 addresses"),
-        (asked.config_only, "networks that are only a configuration"),
+        (asked.config_only, "config-only networks"),
         (
             asked.config_from.as_ref().is_some_and(|from| !from.network.is_empty()),
-            "networks from another one's configuration",
+            "networks with --config-from",
         ),
     ];
     match refused.iter().find(|(is, _)| *is) {
@@ -191,7 +191,7 @@ fn check_kind(asked: &json::NetworkCreate) -> Result<(), ApiError> {
 fn wanted(asked: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
     let ipam = asked.ipam.unwrap_or_default();
     if !matches!(ipam.driver.as_str(), "" | "default") || !ipam.options.is_empty() {
-        return Err(ApiError::unimplemented("other IPAM drivers than the default one"));
+        return Err(ApiError::unimplemented("non-default IPAM drivers"));
     }
     let pool = match <[_; 1]>::try_from(ipam.config) {
         Ok([pool]) => pool,

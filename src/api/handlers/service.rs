@@ -132,7 +132,7 @@ pub(super) fn remove(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError
 }
 
 fn unexpected() -> ApiError {
-    ApiError::new(500, "the manager answered with something else than was asked for")
+    ApiError::new(500, "unexpected response from the manager")
 }
 
 /// Resolves a service by ID, name or ID prefix.

@@ -158,14 +158,14 @@ pub(super) fn unlock(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
 /// Rejects unsupported settings that would otherwise be silently ignored.
 fn check_known(asked: &json::SwarmSpec) -> Result<(), ApiError> {
     if asked.raft != json::RaftConfig::default() && asked.raft != convert::node::RAFT {
-        return Err(ApiError::unimplemented("changing the settings of Raft"));
+        return Err(ApiError::unimplemented("changing Raft settings"));
     }
     let ca = &asked.ca_config;
     if !ca.external_cas.is_empty() || !ca.signing_ca_key.is_empty() {
-        return Err(ApiError::unimplemented("certificates of another authority"));
+        return Err(ApiError::unimplemented("external certificate authorities"));
     }
     if asked.task_defaults.log_driver.is_some() {
-        return Err(ApiError::unimplemented("a log driver for all tasks"));
+        return Err(ApiError::unimplemented("a default log driver for tasks"));
     }
     Ok(())
 }
@@ -234,11 +234,11 @@ pub(super) fn init(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
 /// port.
 fn check_data_path(address: &str, advertised: &str, port: u32) -> Result<(), ApiError> {
     if !address.is_empty() && address != advertised {
-        return Err(ApiError::unimplemented("a data path address that is not the advertised one"));
+        return Err(ApiError::unimplemented("a data path address other than --advertise-addr"));
     }
     match port {
         0 | convert::node::DATA_PATH_PORT => Ok(()),
-        _ => Err(ApiError::unimplemented("another data path port")),
+        _ => Err(ApiError::unimplemented("a custom data path port")),
     }
 }
 

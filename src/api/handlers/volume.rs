@@ -97,7 +97,7 @@ pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiEr
                 report.space_reclaimed += bytes;
                 report.volumes_deleted.push(name);
             }
-            Err(error) => log::debug!("pruning volumes: {name} stays: {error}"),
+            Err(error) => log::debug!("cannot prune volume {name}: {error}"),
         }
     }
     Ok(Reply::json(&report))
@@ -121,7 +121,7 @@ fn unreferenced(engine: &dyn Engine, names: BTreeSet<String>) -> Result<BTreeSet
 fn random_name() -> Result<String, ApiError> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
-        .map_err(|error| ApiError::new(500, format!("making a volume's name: {error}")))?;
+        .map_err(|error| ApiError::new(500, format!("cannot generate a volume name: {error}")))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 

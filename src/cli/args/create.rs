@@ -260,7 +260,7 @@ pub struct Create {
     /// CPU shares (relative weight) (default 1024)
     #[argh(option, arg_name = "int", from_str_fn(value::int))]
     pub cpu_shares: Option<i64>,
-    /// what a node does with the tasks while it hears no manager ("keep", "stop") (default "keep")
+    /// action on tasks when their node cannot reach a manager ("keep", "stop") (default "keep")
     #[argh(option, arg_name = "string")]
     pub on_disconnect: Option<String>,
     /// the image

@@ -2,7 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
-/// Execute a command in the container of a running task, on whatever node it is
+/// Execute a command in the container of a running task on any node
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "exec", note = "TASK|CONTAINER COMMAND [ARG...]")]
 pub struct Exec {

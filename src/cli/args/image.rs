@@ -13,7 +13,7 @@ pub struct Image {
     pub command: ImageCommand,
 }
 
-/// Below `image`.
+/// Subcommands of `image`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
@@ -72,7 +72,7 @@ pub struct Ls {
     /// only show image IDs
     #[argh(switch, short = 'q')]
     pub quiet: bool,
-    /// which images
+    /// only list images that match this reference
     #[argh(positional)]
     pub reference: Option<String>,
 }

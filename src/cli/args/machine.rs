@@ -2,7 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
-/// Tell whether this machine has what skep needs, and what to do where it has not
+/// Check that this host meets skep's requirements and suggest fixes
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "check")]
 pub struct Check {
@@ -11,7 +11,7 @@ pub struct Check {
     pub data_root: Option<String>,
 }
 
-/// Replace this machine's skep by another; containers and connections go on
+/// Replace the skep binary on this host without interrupting containers or connections
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "upgrade", note = "[FILE]")]
 pub struct Upgrade {
@@ -21,12 +21,12 @@ pub struct Upgrade {
     /// end the rollback window and enable the new release's features (on a manager, without FILE)
     #[argh(switch)]
     pub finalize: bool,
-    /// the new program
+    /// the new binary
     #[argh(positional)]
     pub file: Option<String>,
 }
 
-/// Leave the swarm and remove skep and all its data from this machine
+/// Leave the swarm and remove skep and all its data from this host
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "uninstall")]
 pub struct Uninstall {

@@ -32,7 +32,7 @@ pub struct Skep {
     pub command: Command,
 }
 
-/// The top level.
+/// Top-level commands.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]

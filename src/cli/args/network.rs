@@ -13,7 +13,7 @@ pub struct Network {
     pub command: NetworkCommand,
 }
 
-/// Below `network`.
+/// Subcommands of `network`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]

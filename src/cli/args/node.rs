@@ -13,7 +13,7 @@ pub struct Node {
     pub command: NodeCommand,
 }
 
-/// Below `node`.
+/// Subcommands of `node`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]

@@ -13,7 +13,7 @@ pub struct Secret {
     pub command: SecretCommand,
 }
 
-/// Below `secret`.
+/// Subcommands of `secret`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
@@ -93,7 +93,7 @@ pub struct Config {
     pub command: ConfigCommand,
 }
 
-/// Below `config`.
+/// Subcommands of `config`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]

@@ -15,7 +15,7 @@ pub struct Service {
     pub command: ServiceCommand,
 }
 
-/// Below `service`.
+/// Subcommands of `service`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]

@@ -14,7 +14,7 @@ pub struct Stack {
     pub command: StackCommand,
 }
 
-/// Below `stack`.
+/// Subcommands of `stack`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]

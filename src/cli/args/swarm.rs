@@ -12,7 +12,7 @@ pub struct Swarm {
     pub command: SwarmCommand,
 }
 
-/// Below `swarm`.
+/// Subcommands of `swarm`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
@@ -40,8 +40,8 @@ pub struct Init {
     /// availability of the node ("active", "pause", "drain") (default "active")
     #[argh(option, arg_name = "string")]
     pub availability: Option<String>,
-    /// default address pool in CIDR format (default: a private block that no route of this machine
-    /// touches)
+    /// default address pool in CIDR format (default: a private block that overlaps no route on this
+    /// host)
     #[argh(option, arg_name = "ipNetSlice")]
     pub default_addr_pool: Vec<String>,
     /// default address pool subnet mask length (default 24)
@@ -56,8 +56,8 @@ pub struct Init {
     /// validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub cert_expiry: Option<i64>,
-    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); the tasks of a silent node are
-    /// replaced after three periods
+    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); a node's tasks are rescheduled
+    /// after three missed heartbeats
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
     /// create a new cluster from the current state
@@ -66,7 +66,7 @@ pub struct Init {
     /// listen address (format: "<ip|interface>[:port]") (default 0.0.0.0:2377)
     #[argh(option, arg_name = "node-addr")]
     pub listen_addr: Option<String>,
-    /// move running tasks when nodes come or change, so that each has its share
+    /// rebalance running tasks when nodes join or change
     #[argh(switch)]
     pub rebalance: bool,
     /// task history retention limit (default 5)
@@ -111,7 +111,7 @@ pub struct Join {
     /// listen address (format: "<ip|interface>[:port]") (default 0.0.0.0:2377)
     #[argh(option, arg_name = "node-addr")]
     pub listen_addr: Option<String>,
-    /// keep trying until a manager answers; a wrong token is not tried again
+    /// retry until a manager responds; an invalid token is not retried
     #[argh(switch)]
     pub retry: bool,
     /// token for entry into the swarm
@@ -176,11 +176,11 @@ pub struct Update {
     /// validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub cert_expiry: Option<i64>,
-    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); the tasks of a silent node are
-    /// replaced after three periods
+    /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); a node's tasks are rescheduled
+    /// after three missed heartbeats
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
-    /// move running tasks when nodes come or change, so that each has its share (true|false)
+    /// rebalance running tasks when nodes join or change (true|false)
     #[argh(option, arg_name = "bool", from_str_fn(crate::cli::parse::value::boolean))]
     pub rebalance: Option<bool>,
     /// task history retention limit (default 5)

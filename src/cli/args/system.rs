@@ -6,19 +6,19 @@ use argh::{ArgsInfo, FromArgs};
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "daemon", note = "[ARG...]")]
 pub struct Daemon {
-    /// what the daemon reads itself
+    /// arguments passed to the daemon
     #[argh(positional, greedy)]
     pub args: Vec<String>,
 }
 
-/// Show a swarm of three machines on this one
+/// Run a three-node demo swarm on this host
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "demo")]
 pub struct Demo {
-    /// remove the demo's machines and all that is theirs
+    /// remove the demo nodes and all their data
     #[argh(switch)]
     pub clean: bool,
-    /// what the machines are named after (default "skep-demo")
+    /// name prefix of the demo nodes (default "skep-demo")
     #[argh(option, arg_name = "string")]
     pub name: Option<String>,
 }
@@ -32,7 +32,7 @@ pub struct System {
     pub command: SystemCommand,
 }
 
-/// Below `system`.
+/// Subcommands of `system`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
@@ -41,11 +41,11 @@ pub enum SystemCommand {
     Shutdown(Shutdown),
 }
 
-/// Stop this machine's containers and have them replaced, before the machine goes down
+/// Stop this node's containers and reschedule their tasks before the host shuts down
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "shutdown")]
 pub struct Shutdown {
-    /// only where systemd says that the system is stopping; else do nothing
+    /// do nothing unless systemd reports that the system is stopping
     #[argh(switch)]
     pub if_stopping: bool,
 }

@@ -329,7 +329,7 @@ pub struct Update {
     /// CPU shares (relative weight, 0 for the default)
     #[argh(option, arg_name = "int", from_str_fn(value::int))]
     pub cpu_shares: Option<i64>,
-    /// what a node does with the tasks while it hears no manager ("keep", "stop")
+    /// action on tasks when their node cannot reach a manager ("keep", "stop")
     #[argh(option, arg_name = "string")]
     pub on_disconnect: Option<String>,
     /// the service

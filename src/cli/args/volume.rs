@@ -13,7 +13,7 @@ pub struct Volume {
     pub command: VolumeCommand,
 }
 
-/// Below `volume`.
+/// Subcommands of `volume`.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]

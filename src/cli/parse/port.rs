@@ -82,7 +82,7 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
         }
     }
     if port.source == "client" && !port.proxy_protocol.is_empty() {
-        return Err("a port has source=client or a proxy-protocol, not both".to_owned());
+        return Err("source=client and proxy-protocol are mutually exclusive".to_owned());
     }
     // Omit the default, as the daemon does when it reports the service.
     let usual = if port.publish_mode == "host" { "client" } else { "gateway" };
@@ -249,7 +249,7 @@ mod tests {
             ("proxy-protocol=3", "invalid proxy-protocol value 3 (use v1 or v2)"),
             (
                 "source=client,proxy-protocol=v1",
-                "a port has source=client or a proxy-protocol, not both",
+                "source=client and proxy-protocol are mutually exclusive",
             ),
             (
                 "interface=eth0,host_ip=10.0.0.1",

@@ -109,12 +109,12 @@ mod tests {
         assert_eq!(check, wanted);
         let on = Flags { off: Some(false), ..NOTHING };
         apply(&mut check, &on).unwrap();
-        assert_eq!(check, wanted, "it was on");
+        assert_eq!(check, wanted, "an enabled check is unchanged");
         apply(&mut check, &Flags { off: Some(true), ..NOTHING }).unwrap();
         assert_eq!(check.as_ref().unwrap().test, ["NONE"]);
         let mut back = check.clone();
         apply(&mut back, &on).unwrap();
-        assert_eq!(back, None, "the image's counts again");
+        assert_eq!(back, None, "the image's health check applies again");
         apply(&mut check, &Flags { timeout: Some(7), ..NOTHING }).unwrap();
         assert_eq!(check, Some(HealthConfig { timeout: 7, ..HealthConfig::default() }));
         let both = Flags { off: Some(true), timeout: Some(7), ..NOTHING };

@@ -194,7 +194,7 @@ mod tests {
         self::env(&mut env, &texts(&["C", "B"]), &texts(&["A=9", "B=8"]));
         assert_eq!(env, ["A=9", "B=8"]);
         self::env(&mut env, &[], &texts(&["A=9"]));
-        assert_eq!(env, ["A=9", "B=8"], "nothing to replace tasks for");
+        assert_eq!(env, ["A=9", "B=8"], "an unchanged spec replaces no tasks");
         let mut twice = texts(&["A=1", "B=2", "A=3"]);
         self::env(&mut twice, &[], &texts(&["A=4", "C=5"]));
         assert_eq!(twice, ["A=4", "B=2", "C=5"]);
@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(groups, ["a", "c"]);
         let mut servers = texts(&["192.0.2.53", "1.1.1.1"]);
         values(&mut servers, &[], &[]);
-        assert_eq!(servers, ["192.0.2.53", "1.1.1.1"], "the first is asked first");
+        assert_eq!(servers, ["192.0.2.53", "1.1.1.1"], "name server order is preserved");
         let mut hosts = texts(&["10.0.0.1 a b", "10.0.0.2 a"]);
         self::hosts(&mut hosts, &texts(&["a:10.0.0.1", "b"]), &texts(&["c:10.0.0.3"]));
         assert_eq!(hosts, ["10.0.0.2 a", "10.0.0.3 c"]);
@@ -215,7 +215,7 @@ mod tests {
         generic(&mut list, &[], &texts(&["gpu=1", "cam=2"])).unwrap();
         let before = list.clone();
         generic(&mut list, &[], &texts(&["cam=2"])).unwrap();
-        assert_eq!(list, before, "nothing to replace tasks for");
+        assert_eq!(list, before, "an unchanged spec replaces no tasks");
         generic(&mut list, &texts(&["cam"]), &texts(&["gpu=3"])).unwrap();
         let counted = list.iter().filter_map(|it| it.discrete_resource_spec.as_ref());
         assert_eq!(
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(clash, "conflicting port mapping between 8081:90/tcp and 8081:80/tcp");
         for _ in 0..2 {
             ports(&mut list, &[], &[port::parse("80").unwrap()]).unwrap();
-            assert_eq!((list.len(), list[1].published_port), (2, 0), "the cluster has chosen one");
+            assert_eq!((list.len(), list[1].published_port), (2, 0), "the cluster assigns the port");
         }
     }
 }

@@ -166,7 +166,7 @@ fn update_status_determines_the_outcome() {
         seen
     };
     let mut watch = Watch::new("svc");
-    assert_eq!(watch.step(0, &status("completed", "")), None, "an older update's");
+    assert_eq!(watch.step(0, &status("completed", "")), None, "status of an earlier update");
     assert_eq!(watch.step(0, &status("updating", "")), None);
     assert_eq!(watch.step(0, &status("completed", "")), Some(End::Converged));
     let mut watch = Watch::new("svc");

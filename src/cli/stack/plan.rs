@@ -23,7 +23,7 @@ const LABEL_DEPENDENCIES: &str = "skep.stack.dependencies";
 /// The changes of one deploy, in the order in which they are applied.
 pub(super) struct Plan {
     pub stack: String,
-    /// What the user should know of the changes.
+    /// Informational messages about the changes.
     pub notes: Vec<String>,
     /// The services that `--prune` removes.
     pub prune: Vec<Removal>,

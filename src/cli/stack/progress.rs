@@ -105,7 +105,7 @@ pub(super) fn has_given_up(service: &Service, snapshot: &Snapshot) -> bool {
     latest().all(has_ended) && latest().any(has_failed)
 }
 
-/// How far one service is.
+/// The rollout progress of one service.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// This deploy has created or updated the service.

@@ -67,7 +67,7 @@ pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     if incomplete.is_empty() { Ok(()) } else { Err(plain(incomplete.join("\n"))) }
 }
 
-/// The stack's objects, users first.
+/// The stack's objects in removal order: services before the objects that they use.
 fn objects(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
     let services: Vec<Service> = cluster::list(client, "/services", stack)?;
     let mut groups = vec![services.iter().map(Removal::of_service).collect::<Vec<_>>()];

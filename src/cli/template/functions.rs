@@ -164,7 +164,7 @@ fn length(value: &Value) -> Result<usize, String> {
         Value::Array(items) => Ok(items.len()),
         Value::Object(map) => Ok(map.len()),
         Value::Null => Ok(0),
-        _ => Err("len of a value that has none".to_owned()),
+        _ => Err("len of a value that has no length".to_owned()),
     }
 }
 
@@ -196,7 +196,7 @@ fn slice(value: &Typed, places: &[Typed]) -> Result<Typed, String> {
     let part = match &value.value {
         Value::String(text) => text.get(from..to).map(Value::from),
         Value::Array(items) => items.get(from..to).map(Value::from),
-        _ => return Err("can't slice what is no text and no list".to_owned()),
+        _ => return Err("can't slice a value that is not a string or list".to_owned()),
     };
     let part = part.ok_or_else(|| format!("index out of range: {from} to {to}"))?;
     Ok(Typed { value: part, kind: value.kind })
@@ -285,7 +285,7 @@ mod tests {
             assert_eq!(printf(format, values).unwrap(), expected, "{format}");
         }
         let long = printf("%.70000f", vec![json!(1.5)]).unwrap();
-        assert_eq!(long.len(), COLUMNS_MAX + 2, "what Rust cannot print is cut");
+        assert_eq!(long.len(), COLUMNS_MAX + 2, "the precision is capped");
         assert_eq!(printf("%x", vec![json!(1)]).unwrap_err(), "printf: %x is not supported");
         assert!(printf("100%", vec![]).is_err());
         let delay = Typed { value: json!(10_000_000_000u64), kind: "span" };

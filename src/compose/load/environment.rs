@@ -35,7 +35,7 @@ impl Environment<'_> {
         }
     }
 
-    /// Gives each variable of a service that has no value the value that it has here.
+    /// Fills in services' variables that have no value from this environment.
     pub(super) fn resolve_services(&self, root: &mut Node, session: &mut Session) {
         if session.skip_interpolation {
             return;

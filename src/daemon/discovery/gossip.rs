@@ -359,7 +359,7 @@ impl EventLoop {
         let before = self.gossip.address.replace(address);
         self.gossip.retry_at = None;
         if before.is_some() || (named.is_some() && named != Some(ip)) {
-            log::info!("this node is at {address} now");
+            log::info!("this node's address changed to {address}");
             self.node.links.moved(named.map(|_| address.to_string()));
             self.node.links.set_managers(&self.own.managers, self.node.seat.is_some());
         }

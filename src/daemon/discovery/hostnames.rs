@@ -58,7 +58,7 @@ impl EventLoop {
             return;
         }
         let names: Vec<String> = names.into_iter().take(NAMES_MAX).collect();
-        log::debug!("nodes are not heard: looking for {}", names.join(", "));
+        log::debug!("resolving the hostnames of unreachable nodes: {}", names.join(", "));
         self.node.links.find(names);
         let wait = self.gossip.names.wait;
         self.gossip.names.at = Some(now + wait);

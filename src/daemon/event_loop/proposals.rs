@@ -341,7 +341,7 @@ impl EventLoop {
     }
 }
 
-const BUSY: &str = "the daemon is busy: too many requests wait, try again";
+const BUSY: &str = "the daemon is busy: too many pending requests, try again";
 
 fn tell(answer: &Sender<Vec<u8>>, bytes: Vec<u8>) {
     if answer.try_send(bytes).is_err() {

@@ -129,7 +129,7 @@ async fn pass(piece: Piece, said: &Sender<ExecWord>, left: &Receiver<()>) {
 
 async fn tell(said: &Sender<ExecWord>, word: ExecWord) {
     if said.send(word).await.is_err() {
-        log::trace!("nobody listens to a process any more");
+        log::trace!("the exec client has disconnected");
     }
 }
 

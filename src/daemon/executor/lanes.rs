@@ -218,24 +218,24 @@ mod tests {
     fn unresponsive_registry_does_not_block_other_work() {
         let mut lanes = Lanes::new();
         for n in 0..6 {
-            lanes.push(Kind::Making, task(n), "make");
+            lanes.push(Kind::Making, task(n), "create");
         }
-        lanes.push(Kind::Making, task(6), "make");
+        lanes.push(Kind::Making, task(6), "create");
         assert_eq!(begun(&mut lanes).len(), MAKING_MAX, "the seventh waits for a thread");
         for n in 0..6 {
-            lanes.absent(image("dead", n), task(n), "make");
+            lanes.absent(image("dead", n), task(n), "create");
         }
         assert_eq!(
             begun(&mut lanes),
-            ["make 6", "pull dead/i:0", "pull dead/i:1", "pull dead/i:2"],
-            "the lane is free again, and a registry has its share of pulls"
+            ["create 6", "pull dead/i:0", "pull dead/i:1", "pull dead/i:2"],
+            "the lane is free, and the registry is at its pull limit"
         );
-        lanes.absent(image("live", 7), task(6), "make");
-        assert_eq!(begun(&mut lanes), ["pull live/i:7"], "another one's image goes first");
-        assert_eq!(lanes.pulled(&image("live", 7)), [(task(6), "make")]);
-        lanes.push(Kind::Making, task(6), "make again");
-        assert_eq!(begun(&mut lanes), ["make again 6"]);
-        assert_eq!(lanes.pulled(&image("dead", 1)), [(task(1), "make")]);
+        lanes.absent(image("live", 7), task(6), "create");
+        assert_eq!(begun(&mut lanes), ["pull live/i:7"], "a pull from another registry skips the queue");
+        assert_eq!(lanes.pulled(&image("live", 7)), [(task(6), "create")]);
+        lanes.push(Kind::Making, task(6), "create again");
+        assert_eq!(begun(&mut lanes), ["create again 6"]);
+        assert_eq!(lanes.pulled(&image("dead", 1)), [(task(1), "create")]);
         assert_eq!(begun(&mut lanes), ["pull dead/i:3"]);
     }
 
@@ -243,7 +243,7 @@ mod tests {
     fn concurrent_pulls_are_bounded() {
         let mut lanes = Lanes::new();
         for n in 0..9 {
-            lanes.absent(image(["a", "b", "c"][usize::from(n / 3)], n), task(n), "make");
+            lanes.absent(image(["a", "b", "c"][usize::from(n / 3)], n), task(n), "create");
         }
         assert_eq!(begun(&mut lanes).len(), PULLS_MAX);
         lanes.pulled(&image("a", 0));
@@ -253,32 +253,32 @@ mod tests {
     #[test]
     fn one_pull_serves_all_tasks_of_an_image() {
         let mut lanes = Lanes::new();
-        lanes.absent(image("r", 1), task(1), "make");
+        lanes.absent(image("r", 1), task(1), "create");
         assert_eq!(begun(&mut lanes), ["pull r/i:1"]);
-        lanes.absent(image("r", 1), task(2), "make");
+        lanes.absent(image("r", 1), task(2), "create");
         assert_eq!(begun(&mut lanes), Vec::<String>::new(), "it is being pulled");
-        assert_eq!(lanes.pulled(&image("r", 1)), [(task(1), "make"), (task(2), "make")]);
-        assert_eq!(lanes.pulled(&image("r", 1)), [], "told twice, it means nothing");
-        lanes.absent(image("r", 1), task(3), "make");
-        assert_eq!(begun(&mut lanes), ["pull r/i:1"], "who comes later has it pulled again");
+        assert_eq!(lanes.pulled(&image("r", 1)), [(task(1), "create"), (task(2), "create")]);
+        assert_eq!(lanes.pulled(&image("r", 1)), [], "a duplicate completion is ignored");
+        lanes.absent(image("r", 1), task(3), "create");
+        assert_eq!(begun(&mut lanes), ["pull r/i:1"], "a later task starts a new pull");
     }
 
     #[test]
     fn pull_is_cancelled_when_no_task_waits_for_it() {
         let mut lanes = Lanes::new();
         for n in 1..=2 {
-            lanes.absent(image("r", 1), task(n), "make");
+            lanes.absent(image("r", 1), task(n), "create");
         }
-        lanes.absent(image("r", 2), task(3), "make");
-        assert_eq!(lanes.withdraw(task(3)), Some(("make", None)), "its pull has not begun");
-        assert_eq!(begun(&mut lanes), ["pull r/i:1"], "and never does");
-        assert_eq!(lanes.withdraw(task(1)), Some(("make", None)), "another one waits for it");
+        lanes.absent(image("r", 2), task(3), "create");
+        assert_eq!(lanes.withdraw(task(3)), Some(("create", None)), "the pull has not started");
+        assert_eq!(begun(&mut lanes), ["pull r/i:1"], "the cancelled pull never starts");
+        assert_eq!(lanes.withdraw(task(1)), Some(("create", None)), "another task needs the image");
         assert_eq!(lanes.withdraw(task(1)), None);
-        assert_eq!(lanes.withdraw(task(2)), Some(("make", Some(image("r", 1)))));
-        lanes.absent(image("r", 1), task(4), "make");
-        assert_eq!(begun(&mut lanes), Vec::<String>::new(), "its pull is still under way");
-        assert_eq!(lanes.pulled(&image("r", 1)), [(task(4), "make")]);
-        lanes.absent(image("r", 1), task(4), "make");
+        assert_eq!(lanes.withdraw(task(2)), Some(("create", Some(image("r", 1)))));
+        lanes.absent(image("r", 1), task(4), "create");
+        assert_eq!(begun(&mut lanes), Vec::<String>::new(), "the pull is still running");
+        assert_eq!(lanes.pulled(&image("r", 1)), [(task(4), "create")]);
+        lanes.absent(image("r", 1), task(4), "create");
         assert_eq!(begun(&mut lanes), ["pull r/i:1"]);
     }
 
@@ -286,33 +286,33 @@ mod tests {
     fn lanes_are_independent() {
         let mut lanes = Lanes::new();
         for n in 0..20 {
-            lanes.push(Kind::Making, task(n), "make");
+            lanes.push(Kind::Making, task(n), "create");
             lanes.push(Kind::Quick, task(n + 20), "clean");
             lanes.push(Kind::Signal, task(n + 40), "stop");
         }
         let count = |begun: &[String], word| begun.iter().filter(|it| it.starts_with(word)).count();
         let first = begun(&mut lanes);
-        assert_eq!(count(&first, "make"), MAKING_MAX);
+        assert_eq!(count(&first, "create"), MAKING_MAX);
         assert_eq!(count(&first, "clean"), QUICK_MAX);
         assert_eq!(count(&first, "stop"), SIGNALS_MAX);
         lanes.ended(task(0));
         lanes.ended(task(0));
-        assert_eq!(begun(&mut lanes), ["make 6"], "an end counts once");
+        assert_eq!(begun(&mut lanes), ["create 6"], "a completion counts once");
     }
 
     #[test]
     fn clear_waits_only_for_running_work() {
         let mut lanes = Lanes::new();
         lanes.push(Kind::Quick, task(1), "clean");
-        lanes.absent(image("r", 1), task(2), "make");
+        lanes.absent(image("r", 1), task(2), "create");
         begun(&mut lanes);
-        lanes.absent(image("r", 1), task(3), "make");
-        lanes.absent(image("r", 2), task(4), "make");
+        lanes.absent(image("r", 1), task(3), "create");
+        lanes.absent(image("r", 2), task(4), "create");
         lanes.clear();
         assert!(!lanes.is_idle());
         lanes.ended(task(1));
-        assert!(!lanes.is_idle(), "a pull is under way");
-        assert_eq!(lanes.pulled(&image("r", 1)), [], "nobody waits any more");
+        assert!(!lanes.is_idle(), "a pull is running");
+        assert_eq!(lanes.pulled(&image("r", 1)), [], "no task is waiting");
         assert!(lanes.is_idle());
         assert_eq!(begun(&mut lanes), Vec::<String>::new());
     }

@@ -198,7 +198,7 @@ impl RemoteLogs {
                 Some(Said::Over) => return Ok(LinesNext::End),
                 Some(Said::Failed(why)) => return Err(LogsError::Node(why)),
                 None if self.is_live => return Ok(LinesNext::Idle),
-                None => return Err(LogsError::Node("it does not answer".to_owned())),
+                None => return Err(LogsError::Node("the node did not respond".to_owned())),
             }
         }
     }

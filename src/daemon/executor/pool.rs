@@ -139,7 +139,7 @@ impl Acts {
         };
         smol::future::or(all, late).await;
         if self.stop_after && self.events.send(Event::Stop).await.is_err() {
-            log::debug!("nobody is left to be stopped");
+            log::debug!("cannot requeue the stop request: the event queue is closed");
         }
     }
 
@@ -251,7 +251,7 @@ impl Acts {
         if let Some(unwanted) = image.and_then(|image| self.pulls.get(&image)) {
             unwanted.store(true, Ordering::Relaxed);
         }
-        let err = "it is not wanted any more".to_owned();
+        let err = "the task is no longer needed".to_owned();
         let outcome = Outcome::Failed { err, temporary: true, starting: false };
         Some(Input::Acted { task, outcome })
     }

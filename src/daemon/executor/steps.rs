@@ -107,7 +107,7 @@ impl Steps {
 
     fn still_open(&self) -> Result<(), Failed> {
         if self.closed.load(Ordering::SeqCst) {
-            return Err(Failed::host("the node leaves its swarm, or goes down".to_owned()));
+            return Err(Failed::host("the node is leaving the swarm or shutting down".to_owned()));
         }
         Ok(())
     }
@@ -208,7 +208,7 @@ impl Steps {
         // Held until the task record references the image and so protects it.
         let lease = self.images.lease(image.id)?;
         std::fs::create_dir_all(self.data.task(task))
-            .map_err(|err| Failed::host(format!("cannot make the folder of task {task}: {err}")))?;
+            .map_err(|err| Failed::host(format!("cannot create the directory of task {task}: {err}")))?;
         let record = TaskRecord {
             task: prepare.task.clone(),
             networks: prepare.networks.clone(),

@@ -60,8 +60,8 @@ fn check_pools(founding: &BootstrapOptions, routes: &[Subnet]) -> Result<(), Fai
     let text =
         |blocks: &[Subnet]| blocks.iter().map(Subnet::to_string).collect::<Vec<_>>().join(", ");
     Err(Failure::Invalid(format!(
-        "the default address pool {} has no room for networks of length {prefix} beside what this \
-         machine reaches by itself ({}); choose another with --default-addr-pool",
+        "the default address pool {} has no free /{prefix} subnets outside this \
+         host's routes ({}); choose another with --default-addr-pool",
         text(&founding.pools),
         text(routes)
     )))

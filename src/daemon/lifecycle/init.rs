@@ -67,8 +67,8 @@ impl EventLoop {
         outputs.into_iter().for_each(|output| self.perform_manager(output));
         if !alone {
             return Err(Failure::Host(
-                "this manager does not hold the cluster's state: it has not been told all of it yet, \
-                 or is no member any more (use another manager)"
+                "this manager does not have the cluster state: it has not finished replicating, \
+                 or is no longer a member (use another manager)"
                     .to_owned(),
             ));
         }

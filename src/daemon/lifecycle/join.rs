@@ -83,7 +83,7 @@ impl Host {
             }
         })?;
         if request.managers.is_empty() {
-            return Err(Failure::Invalid("name a manager to join, as HOST:PORT".to_owned()));
+            return Err(Failure::Invalid("specify a manager to join, as HOST:PORT".to_owned()));
         }
         let asks = Attempt::with(&request.token, attempt.take())?;
         let key = &mut attempt.insert(asks).key;
@@ -358,6 +358,6 @@ mod tests {
         let again = Attempt::with("a", Some(first)).unwrap();
         assert_eq!(again.key.pkcs8(), key);
         let other = Attempt::with("b", Some(again)).unwrap();
-        assert_ne!(other.key.pkcs8(), key, "another swarm's, perhaps");
+        assert_ne!(other.key.pkcs8(), key, "the token may belong to another swarm");
     }
 }

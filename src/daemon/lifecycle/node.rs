@@ -1,5 +1,5 @@
-//! The daemon's host components, and the creation and removal of a node's swarm state. Starting a
-//! node is in `starting`.
+//! The daemon's host components, and the creation and removal of a node's swarm state. Node startup is
+//! in `start.rs`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -66,19 +66,19 @@ impl Host {
         let exec = ExecRoot::prepare(&options.exec_root)
             .map_err(|err| Fatal::new("cannot use the exec root", err))?;
         if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
-            return Err(Fatal::told("the data root and the exec root must be two folders"));
+            return Err(Fatal::told("the data root and the exec root must be different directories"));
         }
         // Lock before touching their contents, since another daemon's containers may depend on
         // both.
         let lock = |what, path| {
             RootLock::take(what, path)
-                .map_err(|err| Fatal::new(format!("cannot take the {what} root"), err))
+                .map_err(|err| Fatal::new(format!("cannot lock the {what} root"), err))
         };
         let locks = [lock("data", data.path())?, lock("exec", exec.path())?];
         let home = cgroup_home::enter(data.path())
             .map_err(|err| Fatal::new("cannot set up the cgroups", err))?;
         let exe = std::env::current_exe()
-            .map_err(|err| Fatal::new("cannot tell which program this is", err))?;
+            .map_err(|err| Fatal::new("cannot find the path of this executable", err))?;
         let runtime = Runtime::open(RuntimeConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
@@ -105,7 +105,7 @@ impl Host {
         })
         .map_err(|err| Fatal::new("cannot set up networking", err))?;
         let net = Arc::new(net);
-        net.keep_table().map_err(|err| Fatal::new("cannot watch over the packet rules", err))?;
+        net.keep_table().map_err(|err| Fatal::new("cannot monitor the nftables rules", err))?;
         let plane = DataplaneConfig {
             exec_root: exec.path().to_owned(),
             data_root: Some(data.path().to_owned()),
@@ -132,7 +132,7 @@ impl Host {
     /// Removes the kernel network state of a daemon that is not in a swarm.
     pub(in crate::daemon) fn close(&self) {
         if let Err(err) = self.net.teardown_all() {
-            log::warn!("cannot remove the packet rules: {}", chain::text(&err));
+            log::warn!("cannot remove the nftables rules: {}", chain::text(&err));
         }
     }
 
@@ -145,7 +145,7 @@ impl Host {
         let raft = self.data.raft();
         if !leaving && std::fs::read_dir(&raft).is_ok_and(|mut files| files.next().is_some()) {
             return Err(Fatal::told(format!(
-                "{} is missing and the log in {} is there (put it back from a copy; or, to give up the \
+                "{} is missing but a Raft log exists in {} (restore it from a backup; or, to abandon the \
                  swarm, remove the log)",
                 Identity::path(self.data.path()).display(),
                 raft.display()
@@ -172,7 +172,7 @@ impl Host {
         let (advertise, listen) = identity::addresses(request).map_err(Failure::Invalid)?;
         self.end_last_swarm()?;
         let random = |what: &str| {
-            entropy::u128().map_err(|err| Failure::Host(format!("cannot make {what} id: {err}")))
+            entropy::u128().map_err(|err| Failure::Host(format!("cannot generate {what} id: {err}")))
         };
         let made = Identity {
             node: NodeId::new(random("a node")?),
@@ -194,7 +194,7 @@ impl Host {
     pub(in crate::daemon) fn keep_identity(&self, made: &Identity) -> Result<(), Failure> {
         self.had_swarm.store(true, Ordering::Relaxed);
         made.write(self.data.path()).map_err(|err| {
-            Failure::Host(format!("cannot keep the identity: {}", chain::text(&err)))
+            Failure::Host(format!("cannot persist the node identity: {}", chain::text(&err)))
         })
     }
 
@@ -208,9 +208,9 @@ impl Host {
         }
         if !self.had_swarm.load(Ordering::Relaxed) {
             return Err(Failure::Host(format!(
-                "{} was not there when the daemon started: this machine is a node of a swarm, whose disk \
-                 came late. Nothing was changed; start the daemon again (sudo systemctl restart skep) to go \
-                 on in that swarm",
+                "{} did not exist when the daemon started: this host is in a swarm, but its disk was \
+                 mounted late. Nothing was changed; restart the daemon (sudo systemctl restart skep) to \
+                 rejoin that swarm",
                 path.display()
             )));
         }
@@ -253,7 +253,7 @@ impl Host {
         self.files.finish();
         self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
         let tasks = records::folders(&self.data)
-            .map_err(|err| Fatal::new("cannot list the task folders", err))?;
+            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
         for task in tasks {
             self.runtime
                 .remove(task)
@@ -261,7 +261,7 @@ impl Host {
         }
         let running = Dataplane::connect(self.plane.clone());
         if let Some(dataplane) = running.map_err(|err| Fatal::new("cannot reach the proxy", err))? {
-            dataplane.shutdown(false).map_err(|err| Fatal::new("cannot end the proxy", err))?;
+            dataplane.shutdown(false).map_err(|err| Fatal::new("cannot stop the proxy", err))?;
         }
         self.net.teardown_all().map_err(|err| Fatal::new("cannot remove the network", err))?;
         self.runtime.purge();
@@ -327,7 +327,7 @@ pub(in crate::daemon) fn empty(folder: &std::path::Path) -> Result<(), Fatal> {
 fn build(exe: &std::path::Path) -> Result<String, Fatal> {
     use std::os::unix::fs::MetadataExt;
     let file =
-        std::fs::metadata(exe).map_err(|err| Fatal::new("cannot look at this program", err))?;
+        std::fs::metadata(exe).map_err(|err| Fatal::new("cannot stat this executable", err))?;
     Ok(format!(
         "{}-{}-{}.{}",
         env!("CARGO_PKG_VERSION"),

@@ -122,7 +122,7 @@ impl Host {
 
     fn managers(&self) -> Result<Vec<ManagerAddress>, Fatal> {
         credentials::read_managers(&self.data)
-            .map_err(|err| Fatal::new("cannot tell where the managers are", err))
+            .map_err(|err| Fatal::new("cannot read the manager addresses", err))
     }
 
     /// Recovers existing tasks and starts the worker. `known` looks up a task in the store when its
@@ -212,10 +212,10 @@ impl Host {
         if let Some(found) = found.filter(|it| it.verified().identity.node == identity.node) {
             return Ok((found, None));
         }
-        let failed = |err| Fatal::new("cannot make this node's certificate", err);
+        let failed = |err| Fatal::new("cannot create this node's certificate", err);
         let authority = credentials::new_authority(identity.cluster).map_err(failed)?;
         let made = credentials::found(&authority, identity.node).map_err(failed)?;
-        vault.keep(&made).map_err(|err| Fatal::new("cannot keep this node's certificate", err))?;
+        vault.keep(&made).map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
         Ok((made, Some(authority)))
     }
 
@@ -233,7 +233,7 @@ impl Host {
         let endpoint = Endpoint::new(&credentials, trust, Clocks::default()).map_err(failed)?;
         let description = self.facts.description.clone();
         wire::encode_description(&description, FEATURE_LEVEL)
-            .map_err(|err| Fatal::new("cannot tell other nodes of this one", err))?;
+            .map_err(|err| Fatal::new("cannot encode this node's description", err))?;
         let listen = identity.listen.parse().map_err(|err| {
             Fatal::new(format!("cannot listen at {}", identity.listen), std::io::Error::other(err))
         })?;
@@ -275,7 +275,7 @@ impl Host {
             recovered,
             self.clock.now(),
         )
-        .map_err(|err| Fatal::new("cannot read what the log holds", err))?;
+        .map_err(|err| Fatal::new("cannot decode the Raft log", err))?;
         let log = LogThread::start(wal, self.data.raft(), shared.event_loop.clone())
             .map_err(|err| thread("log", err))?;
         Ok(ManagerState { manager, log })
@@ -300,7 +300,7 @@ impl Host {
     fn open_log(&self, vault: &Vault) -> Result<(Wal, Recovered), Fatal> {
         let raft = self.data.raft();
         let key =
-            vault.log_key().map_err(|err| Fatal::new("cannot use the key of the log", err))?;
+            vault.log_key().map_err(|err| Fatal::new("cannot load the Raft log's key", err))?;
         let (wal, found) =
             Wal::open(&raft, &key).map_err(|err| Fatal::new("cannot open the log", err))?;
         if let Some(cut) = &found.cut {
@@ -309,7 +309,7 @@ impl Host {
         for damaged in &found.damaged_snapshots {
             log::warn!("{damaged}");
         }
-        let unreadable = |err| Fatal::new("cannot read what the log holds", err);
+        let unreadable = |err| Fatal::new("cannot decode the Raft log", err);
         let snapshot = found.snapshot.map(|found| {
             let (members, data) = codec::from_snapshot(&found.data)?;
             Ok(Snapshot { index: found.index, term: found.term, members, data })
@@ -330,5 +330,5 @@ fn seed() -> Result<[u8; 32], Fatal> {
 }
 
 fn thread(what: &str, err: std::io::Error) -> Fatal {
-    Fatal::new(format!("cannot start the thread of the {what}"), err)
+    Fatal::new(format!("cannot start the {what} thread"), err)
 }

@@ -238,7 +238,7 @@ impl Writer {
             }
             Err(err) => {
                 let reason = chain::text(&err);
-                log::error!("cannot write the log: {reason}");
+                log::error!("cannot write the Raft log: {reason}");
                 self.refused = true;
                 told.push(Event::PersistRefused { ticket: first, reason });
                 false

@@ -179,9 +179,9 @@ pub(in crate::daemon) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, Record
 /// Why the task records could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::daemon) enum RecordsError {
-    #[error("cannot list the task folders")]
+    #[error("cannot list the task directories")]
     List(#[source] std::io::Error),
-    #[error("cannot read what is known of task {task}")]
+    #[error("cannot read the record of task {task}")]
     Read {
         task: TaskId,
         #[source]

@@ -24,16 +24,16 @@ const PURPOSE: &[u8] = b"skep log key 1";
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The key's file cannot be read or written.
-    #[error("cannot get the key of the log")]
+    #[error("cannot load the Raft log key")]
     Ledger(#[from] LedgerError),
     /// The directory cannot be listed.
     #[error(transparent)]
     Io(#[from] IoFailed),
     /// A log exists but its key file does not.
-    #[error("{} is missing, and the log beside it cannot be read without it (put it back from a copy; or, where other managers run, move the data root away and join again)", path.display())]
+    #[error("{} is missing, so the Raft log cannot be decrypted (restore it from a backup; or, if other managers are running, move the data root away and join again)", path.display())]
     Missing { path: PathBuf },
     /// The key is encrypted and no available secret decrypts it.
-    #[error("{} is sealed, and node/vault does not hold what opens it (put both back from one copy; or, where other managers run, move the data root away and join again)", path.display())]
+    #[error("{} is sealed, and the secret in node/vault does not decrypt it (restore both from the same backup; or, if other managers are running, move the data root away and join again)", path.display())]
     Sealed { path: PathBuf },
 }
 
@@ -121,7 +121,7 @@ mod tests {
         fs::create_dir_all(&dir).unwrap();
         let (secret, other) = (Secret::draw(), Secret::draw());
         reseal_key(&dir, Some(&secret), true).unwrap();
-        assert!(!dir.join(FILE_NAME).exists(), "there is none to be sealed");
+        assert!(!dir.join(FILE_NAME).exists(), "resealing does not create a key");
         let made = *load_or_create_key(&dir).unwrap().bytes();
         for seal in [true, true, false, false, true] {
             reseal_key(&dir, Some(&secret), seal).unwrap();

@@ -151,24 +151,24 @@ fn prepare(what: &'static str, path: &Path) -> Result<(), LayoutError> {
         return refuse("it is not an absolute path");
     }
     if path.components().any(|part| part.as_os_str() == "..") {
-        return refuse("it has a \"..\" in it");
+        return refuse("it contains \"..\"");
     }
     if path.parent().is_none() {
         return refuse("it is the root of the file system");
     }
     make_dir(path)?;
-    let meta = fs::metadata(path).map_err(|e| IoFailed::new("look at", path, e))?;
+    let meta = fs::metadata(path).map_err(|e| IoFailed::new("stat", path, e))?;
     if meta.uid() != geteuid().as_raw() {
         return refuse("it belongs to another user");
     }
     if meta.permissions().mode() & 0o022 != 0 {
         return refuse("others may write to it");
     }
-    let kind = statfs(path).map_err(|e| IoFailed::new("look at", path, e.into()))?;
+    let kind = statfs(path).map_err(|e| IoFailed::new("stat", path, e.into()))?;
     if let Some(why) = unsuitable(kind.filesystem_type()) {
         return refuse(why);
     }
-    let mount = statvfs(path).map_err(|e| IoFailed::new("look at", path, e.into()))?;
+    let mount = statvfs(path).map_err(|e| IoFailed::new("stat", path, e.into()))?;
     if mount.flags().contains(FsFlags::ST_RDONLY) {
         return refuse("it is on a read-only file system");
     }
@@ -178,14 +178,14 @@ fn prepare(what: &'static str, path: &Path) -> Result<(), LayoutError> {
 /// Rejects file systems that cannot store a log or an unpacked image.
 fn unsuitable(kind: FsType) -> Option<&'static str> {
     const TABLE: &[(i64, &str)] = &[
-        (0x4d44, "a FAT file system keeps neither owners nor modes"),
-        (0x2011_bab0, "an exFAT file system keeps neither owners nor modes"),
-        (0x5346_544e, "an NTFS file system keeps neither owners nor modes"),
-        (0x6969, "a network file system (NFS) does not keep what was synced when it is cut off"),
-        (0xfe53_4d42, "a network file system (SMB) keeps neither owners nor modes"),
-        (0xff53_4d42, "a network file system (CIFS) keeps neither owners nor modes"),
-        (0x9fa0, "it is the kernel's view of processes (/proc)"),
-        (0x6265_6572, "it is the kernel's view of devices (/sys)"),
+        (0x4d44, "a FAT file system does not store owners or modes"),
+        (0x2011_bab0, "an exFAT file system does not store owners or modes"),
+        (0x5346_544e, "an NTFS file system does not store owners or modes"),
+        (0x6969, "a network file system (NFS) may lose synced data when it is disconnected"),
+        (0xfe53_4d42, "a network file system (SMB) does not store owners or modes"),
+        (0xff53_4d42, "a network file system (CIFS) does not store owners or modes"),
+        (0x9fa0, "it is a proc file system (/proc)"),
+        (0x6265_6572, "it is a sysfs file system (/sys)"),
         (0x0027_e0eb, "it is a cgroup file system"),
         (0x6367_7270, "it is a cgroup file system"),
         (0x1cd1, "it is a devpts file system"),
@@ -200,9 +200,9 @@ fn make_dir(path: &Path) -> Result<(), IoFailed> {
     match builder.recursive(true).mode(0o700).create(path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            Err(IoFailed::new("make a folder of", path, io::ErrorKind::NotADirectory.into()))
+            Err(IoFailed::new("create directory", path, io::ErrorKind::NotADirectory.into()))
         }
-        Err(error) => Err(IoFailed::new("make the folder", path, error)),
+        Err(error) => Err(IoFailed::new("create directory", path, error)),
     }
 }
 

@@ -31,7 +31,7 @@ pub enum LedgerError {
     #[error(transparent)]
     Io(#[from] IoFailed),
     /// The value cannot be encoded.
-    #[error("cannot put this into {}", path.display())]
+    #[error("cannot encode the contents of {}", path.display())]
     Encode {
         path: PathBuf,
         #[source]
@@ -151,9 +151,9 @@ pub fn load(path: &Path, kind: Kind) -> Result<Option<(u16, Vec<u8>)>, LedgerErr
 pub(super) fn parse(path: &Path, kind: Kind, bytes: &[u8]) -> Result<(u16, Vec<u8>), LedgerError> {
     let damaged = |what| LedgerError::Damaged { path: path.to_owned(), what };
     let (head, body) =
-        bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| damaged("it ends too early"))?;
+        bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| damaged("it is truncated"))?;
     if !head.starts_with(MAGIC) {
-        return Err(damaged("it does not begin as a state file does"));
+        return Err(damaged("it lacks the state file header"));
     }
     if head[MAGIC.len()..] != crc32fast::hash(body).to_le_bytes() {
         return Err(damaged("its checksum is wrong"));
@@ -161,7 +161,7 @@ pub(super) fn parse(path: &Path, kind: Kind, bytes: &[u8]) -> Result<(u16, Vec<u
     let decode = |source| LedgerError::Decode { path: path.to_owned(), source };
     let (frame, rest) = wire::split(body, LEDGER_BYTES_MAX).map_err(decode)?;
     if !rest.is_empty() {
-        return Err(damaged("something follows its end"));
+        return Err(damaged("it has trailing data"));
     }
     if frame.kind != kind {
         return Err(decode(WireError::Unknown { kind: frame.kind, version: frame.version }));

@@ -52,7 +52,7 @@ impl fmt::Display for Cut {
         let Self { path, offset, bytes, index } = self;
         let path = path.display();
         write!(f, "cut {bytes} torn bytes off {path} at byte {offset}: ")?;
-        write!(f, "a write that was never finished; the log ends at index {index}")
+        write!(f, "an incomplete write; the log ends at index {index}")
     }
 }
 
@@ -210,7 +210,7 @@ impl<D: Disk> Reader<'_, D> {
             // Recovered data must be durable, and must come from the disk rather than the page
             // cache.
             self.disk.sync(&file).map_err(|e| IoFailed::new("sync", path, e))?;
-            self.disk.forget(&file).map_err(|e| IoFailed::new("read anew", path, e))?;
+            self.disk.forget(&file).map_err(|e| IoFailed::new("drop the page cache of", path, e))?;
         }
         Ok(self.disk.read(&file, LIMIT).map_err(|e| IoFailed::new("read", path, e))?)
     }
@@ -262,7 +262,7 @@ impl<D: Disk> Reader<'_, D> {
         let end = self.replay(raw, header, &raw.bytes, log)?;
         if let Some((offset, damage)) = end.torn {
             if let Some(whole) = segment::next_frame(&raw.bytes, offset + 1) {
-                log::error!("a whole frame follows at byte {whole} of {}", raw.path.display());
+                log::error!("an intact frame follows at byte {whole} of {}", raw.path.display());
                 return Err(damaged(&raw.path, offset, damage));
             }
             log.cut = cut_at(raw, offset, &log.replay).or(log.cut.take());

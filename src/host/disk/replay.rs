@@ -206,7 +206,7 @@ mod tests {
         replay.apply(entry(3, 5)).unwrap();
         assert_eq!((replay.tail.floor, replay.tail.last), ((2, 0), (3, 5)));
         assert!(replay.is_reached_from((4, 5)) && replay.is_reached_from((3, 5)));
-        assert!(!replay.is_reached_from((2, 1)), "nobody knows the term of what was removed");
+        assert!(!replay.is_reached_from((2, 1)), "the term of a removed entry is unknown");
         let (mut tail, entries, void) = replay.finish((3, 5));
         assert!(!void && entries.is_empty());
         assert_eq!(tail.apply(&entry(2, 6)), Err(OutOfOrder));

@@ -107,7 +107,7 @@ fn nonce(counter: u64) -> Nonce {
 /// Random bytes for a salt or key. The kernel's generator cannot fail once initialized.
 pub(super) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("the kernel's random numbers");
+    SystemRandom::new().fill(&mut bytes).expect("the kernel's random number generator works");
     bytes
 }
 

@@ -62,31 +62,31 @@ pub(super) struct Header {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
     /// The data is truncated.
-    #[error("it ends too early")]
+    #[error("it is truncated")]
     Short,
     /// It does not begin with its magic bytes or marker.
-    #[error("its first bytes are not those of this kind of file")]
+    #[error("it has the wrong magic bytes")]
     Magic,
     /// Checksum mismatch.
     #[error("its checksum is wrong")]
     Checksum,
     /// Authentication failed.
-    #[error("its seal does not open: another key, or it was changed")]
+    #[error("authentication failed: the key is wrong or the file was modified")]
     Seal,
     /// Written by a newer release.
-    #[error("format {0} is not known here")]
+    #[error("format {0} is not supported by this release")]
     Format(u32),
     /// Written under a feature level that this release does not know.
-    #[error("feature level {0} is not known here")]
+    #[error("feature level {0} is not supported by this release")]
     FeatureLevel(u32),
     /// The data is inconsistent with what precedes it.
-    #[error("it does not follow from what is before it")]
+    #[error("it is inconsistent with the preceding data")]
     Order,
     /// A record cannot be decoded.
-    #[error("a record in it: {0}")]
+    #[error("invalid record: {0}")]
     Record(wire::WireError),
     /// The content does not match the file name.
-    #[error("it is not the one that its name tells")]
+    #[error("its content does not match its file name")]
     Name,
 }
 

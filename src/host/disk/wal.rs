@@ -48,7 +48,7 @@ pub enum WalError {
         path: PathBuf,
     },
     /// An earlier fsync failed.
-    #[error("the log {} is closed: the disk failed to keep what was written (look for I/O errors in dmesg, then restart skep)", dir.display())]
+    #[error("the log {} is closed: the disk failed to persist a write (look for I/O errors in dmesg, then restart skep)", dir.display())]
     Poisoned { dir: PathBuf },
     /// A file is corrupt.
     #[error("{} is damaged at byte {offset} ({})", path.display(), REPAIR)]
@@ -59,7 +59,7 @@ pub enum WalError {
         damage: Damage,
     },
     /// The file is intact but needs a newer release.
-    #[error("{} was written by a newer skep (install that one again, nothing is lost)", path.display())]
+    #[error("{} was written by a newer skep (reinstall that release; no data is lost)", path.display())]
     Newer {
         path: PathBuf,
         /// The unsupported format or feature level.
@@ -70,7 +70,7 @@ pub enum WalError {
     #[error("{} is missing a part of the log: segment {sequence} ({})", dir.display(), REPAIR)]
     Missing { dir: PathBuf, sequence: u64 },
     /// No intact snapshot connects to the start of the log.
-    #[error("the log in {} begins behind index {floor}, and no whole snapshot reaches it ({})", dir.display(), REPAIR)]
+    #[error("the log in {} starts after index {floor}, and no intact snapshot covers the gap ({})", dir.display(), REPAIR)]
     Unreached {
         dir: PathBuf,
         /// Where the log begins.
@@ -95,7 +95,7 @@ pub enum WalError {
     Record(#[from] WireError),
     /// A snapshot is too large or covers less than the one before it.
     #[error(
-        "a snapshot of {bytes} bytes at index {index} is not taken (limit {SNAPSHOT_BYTES_MAX} bytes, newest at {newest})"
+        "a snapshot of {bytes} bytes at index {index} is rejected (limit {SNAPSHOT_BYTES_MAX} bytes, newest at {newest})"
     )]
     Snapshot {
         bytes: usize,
@@ -106,7 +106,7 @@ pub enum WalError {
     },
 }
 
-const REPAIR: &str = "put the folder back from a copy; or, where other managers run, move the \
+const REPAIR: &str = "restore it from a backup; or, if other managers are running, move the \
                       data root away and join again";
 
 impl WalError {
@@ -262,7 +262,7 @@ impl<D: Disk> Wal<D> {
         self.reserve = match self.disk.reserve(&path, bytes) {
             Ok(bytes) => bytes,
             Err(error) if super::is_full(&error) => 0,
-            Err(error) => return Err(IoFailed::new("set aside", &path, error)),
+            Err(error) => return Err(IoFailed::new("resize", &path, error)),
         };
         Ok(())
     }
@@ -337,7 +337,7 @@ impl<D: Disk> Wal<D> {
         self.finished.iter().map(|segment| segment.bytes).sum::<u64>() + active
     }
 
-    /// Segments on disk. Each start of the daemon that writes adds one, each compaction removes.
+    /// Segments on disk. The first append after each start adds one; compaction removes them.
     #[must_use]
     pub fn segments(&self) -> usize {
         self.finished.len() + usize::from(self.active.is_some())

@@ -5,13 +5,13 @@
 //!
 //! | chitchat 0.13 | here |
 //! |---|---|
-//! | `apply_delta` asserts that a version does not go back | a version behind values is refused (`Deltas`) |
-//! | a delta of one's own state makes the next `set` assert or overflow | sections of one's own node are left out |
-//! | a listener's range cuts a key behind its first byte | keys are ASCII |
-//! | a digest of more than a message asserts `mtu >= 100` | ids are limited to [`IDS_MAX`] |
+//! | `apply_delta` asserts that a version does not go back | a version below earlier values is rejected (`Deltas`) |
+//! | a delta for the local node makes the next `set` assert or overflow | sections for the local node are dropped |
+//! | a listener's range splits a key after its first byte | keys are ASCII |
+//! | a digest larger than a message fails the assertion `mtu >= 100` | ids are limited to [`IDS_MAX`] |
 //! | `Delta::serialize` asserts one length under two block sizes | the same: see the constant assertion |
-//! | a value above 64 KiB blocks all that follow | values end at [`VALUE_BYTES_MAX`] |
-//! | ids, keys and values are kept without limit | counted per node, per start and in all |
+//! | a value above 64 KiB blocks all later values | values are limited to [`VALUE_BYTES_MAX`] |
+//! | ids, keys and values are kept without limit | limited per node, per generation and in total |
 //!
 //! It cannot stop a member that sends well-formed lies about others, making a node look alive or
 //! dead or hiding its values. Gossip is therefore only a hint and never decides anything alone.

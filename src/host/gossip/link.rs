@@ -5,13 +5,13 @@
 //! a restart, and within one run each counter is accepted once. Salts are exchanged in a handshake:
 //!
 //! ```text
-//! A → B  Hello    I am A's salt; yours I do not know           (bound to nobody, does nothing)
-//! B → A  Welcome  bound to A's salt, so it is not an old one: its head has B's salt
-//! A → B  Data …   bound to B's salt, which tells B A's as well
+//! A → B  Hello    carries A's salt; not bound to a receiver, changes no state
+//! B → A  Welcome  bound to A's salt, so it cannot be a replay; its header carries B's salt
+//! A → B  Data …   bound to B's salt; its header gives B the salt of A
 //! ```
 //! A datagram addressed to this member's salt from before a restart gets a Hello in response.
 //!
-//! Message content is handled in `wire` and `check`. This layer only excludes outsiders: a member
+//! Message content is handled in `wire` and `filter`. This layer only excludes outsiders: a member
 //! with the key can impersonate others.
 
 use std::collections::BTreeMap;
@@ -93,7 +93,7 @@ impl Greetings {
 }
 
 impl Link {
-    /// Creates a link with no peers. The salt must be freshly generated.
+    /// Creates a session layer with no peers. The salt must be freshly generated.
     #[must_use]
     pub fn new(cluster: &str, keys: Keys, salt: Salt) -> Self {
         Self {
@@ -316,7 +316,7 @@ impl Link {
 
 impl std::fmt::Debug for Link {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Link").field("keys", &self.keys).field("sent", &self.next).finish()
+        f.debug_struct("SessionLayer").field("keys", &self.keys).field("sent", &self.next).finish()
     }
 }
 

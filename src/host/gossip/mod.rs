@@ -1,16 +1,16 @@
 //! Gossip membership: runs chitchat on a dedicated thread, with every datagram encrypted.
 //!
 //! ```text
-//! chitchat (crate)      who is there, values: anti-entropy, phi-accrual failure detector
-//! compat/tokio          the items it calls, on smol
-//! carrier               wire, compact: short messages; check: what of them chitchat may see
-//! link                  salts, windows, parts: which datagrams are a member's, and new
+//! chitchat (crate)      membership and values: anti-entropy, phi-accrual failure detector
+//! compat/tokio          the tokio API that chitchat uses, implemented on smol
+//! transport             encoding (`wire`, `compact`) and validation (`filter`)
+//! session               handshakes, replay protection and fragmentation
 //! seal                  ChaCha20-Poly1305 under the cluster's key
 //! UDP
 //! ```
 //! Gossip is a hint and never decides anything alone. An attacker without the key can do no more
 //! than drop traffic. One with the key can send well-formed lies, but cannot crash a process or
-//! exhaust memory (`check`).
+//! exhaust memory (`filter`).
 //!
 //! This module does not decide whether a node is Down, and does not interpret addresses or routes.
 //! Each node is reported once, by its newest live generation.
@@ -99,13 +99,13 @@ pub enum StartError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetError {
     /// Keys are letters, digits and `._-/:`.
-    #[error("a key has 1 to {KEY_BYTES_MAX} letters, digits and ._-/:")]
+    #[error("a key must have 1 to {KEY_BYTES_MAX} characters: letters, digits or ._-/:")]
     Key,
     /// The value is too long.
-    #[error("a value has at most {VALUE_BYTES_MAX} bytes")]
+    #[error("a value must not exceed {VALUE_BYTES_MAX} bytes")]
     Value,
     /// All values together are too long, or too many.
-    #[error("a node sets at most {KEYS_MAX} values of {STATE_BYTES_MAX} bytes in all")]
+    #[error("a node may set at most {KEYS_MAX} values, {STATE_BYTES_MAX} bytes in total")]
     Full,
 }
 
@@ -142,10 +142,10 @@ impl Gossip {
     /// The address cannot be bound, or the configuration is invalid.
     pub fn start(config: Config, keys: Keys) -> Result<Self, StartError> {
         if !check::is_node(&config.node) {
-            return Err(StartError::Config("the node's id is not of letters and digits"));
+            return Err(StartError::Config("the node id must be alphanumeric"));
         }
         if !check::is_reachable(config.advertise) {
-            return Err(StartError::Config("the advertised address is not one of a host"));
+            return Err(StartError::Config("the advertise address is not a unicast address"));
         }
         let listen = |source| StartError::Listen { address: config.listen, source };
         let socket = address::open(config.listen, SockType::Datagram).map_err(listen)?;

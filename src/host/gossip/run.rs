@@ -277,7 +277,7 @@ impl Running {
         self.turn = self.turn.wrapping_add(1);
         let Some(turn) = self.turn.checked_rem(addresses.len()) else { return };
         if let Err(error) = self.handle.gossip(addresses[turn]) {
-            log::debug!("gossip takes no commands: {error}");
+            log::debug!("cannot contact a gossip seed: {error}");
         }
     }
 }

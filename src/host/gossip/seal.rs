@@ -60,7 +60,7 @@ impl fmt::Debug for Key {
 /// The keys in use: both decrypt, one encrypts.
 ///
 /// Rotation without downtime takes two steps, each completed on all nodes before the next: add the
-/// new key as `also`, then make it `seal` with the old key as `also`. A third step removes `also`,
+/// new key as `also`, then make it `primary` with the old key as `also`. A third step removes `also`,
 /// which locks out nodes that have only the old key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
@@ -77,7 +77,7 @@ impl Keys {
 }
 
 impl Key {
-    #[allow(clippy::cast_possible_truncation, reason = "the low byte is meant")]
+    #[allow(clippy::cast_possible_truncation, reason = "only the low byte is needed")]
     pub(super) const fn tag(&self) -> u8 {
         self.number as u8
     }
@@ -189,11 +189,11 @@ impl SenderKey {
         for part in text {
             datagram.extend_from_slice(part);
         }
-        // Only a text of more than 256 GiB is refused.
+        // Fails only for a plaintext over 256 GiB.
         let tag = self
             .0
             .seal_in_place_separate_tag(nonce(counter), Aad::from(aad), &mut datagram[HEAD_BYTES..])
-            .expect("a text below the limit of ChaCha20");
+            .expect("the plaintext is within ChaCha20's size limit");
         datagram.extend_from_slice(tag.as_ref());
         datagram
     }
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn debug_output_hides_secrets() {
         let keys = Keys { seal: key(258), also: Some(key(2)) };
-        assert_eq!(format!("{keys:?}"), "Keys { seal: Key(258), also: Some(Key(2)) }");
+        assert_eq!(format!("{keys:?}"), "Keys { primary: Key(258), secondary: Some(Key(2)) }");
         assert_eq!(keys.with_tag(2).count(), 2);
         assert_eq!(keys.with_tag(3).count(), 0);
     }

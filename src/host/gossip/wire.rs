@@ -1,7 +1,7 @@
 //! Decodes the messages that the local chitchat sends, and encodes the ones it receives.
 //!
 //! This format never goes over the network (`compact` does), so chitchat's decoder sees only our
-//! own encoding of what `check` let through. The format is chitchat 0.13's (`message_serialize.rs`,
+//! own encoding of what `filter` accepted. The format is chitchat 0.13's (`message_serialize.rs`,
 //! `serialize.rs`, `digest.rs`, `delta.rs`), version 0; version 1 only adds compression.
 
 use std::net::{IpAddr, SocketAddr};
@@ -282,7 +282,7 @@ pub(super) fn write(message: &Message) -> Vec<u8> {
 }
 
 fn write_digest(out: &mut Vec<u8>, digest: &[Known]) {
-    // `check` leaves far fewer.
+    // `filter` limits a digest to far fewer entries.
     out.extend(u16::try_from(digest.len()).unwrap_or(u16::MAX).to_le_bytes());
     for known in digest.iter().take(usize::from(u16::MAX)) {
         id(out, &known.id);

@@ -144,7 +144,7 @@ mod tests {
         for n in 0..KEPT_MAX - 1 {
             kept.put(&format!("other/{n}"), of(n));
         }
-        assert_eq!((kept.get("r/a"), kept.get("r/b")), (Some(&of(3)), None), "the oldest goes");
+        assert_eq!((kept.get("r/a"), kept.get("r/b")), (Some(&of(3)), None), "the oldest is evicted");
     }
 
     #[test]

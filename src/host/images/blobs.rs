@@ -97,7 +97,7 @@ impl BlobWriter {
         let temp = inner.temp("blob");
         let space = SpaceGuard::new(&inner.root, inner.limits().disk_reserve_bytes)?;
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&temp.0);
-        let file = file.map_err(|e| ImageError::io("make", &temp.0, e))?;
+        let file = file.map_err(|e| ImageError::io("create", &temp.0, e))?;
         Ok(Self { temp, file, context: Context::new(&SHA256), bytes: 0, space })
     }
 
@@ -135,7 +135,7 @@ impl BlobWriter {
     /// Discards everything written so far.
     pub(super) fn restart(&mut self) -> Result<()> {
         let reset = self.file.set_len(0).and_then(|()| self.file.rewind());
-        reset.map_err(|e| ImageError::io("empty", &self.temp.0, e))?;
+        reset.map_err(|e| ImageError::io("truncate", &self.temp.0, e))?;
         self.context = Context::new(&SHA256);
         self.bytes = 0;
         Ok(())
@@ -179,7 +179,7 @@ impl Staged {
         let path = inner.blob_path(&self.digest);
         if inner.verify_blob(&self.digest).is_err() {
             if path.exists() {
-                warn!("{} is damaged: written again", path.display());
+                warn!("{} is corrupt; rewriting it", path.display());
             }
             let sync = || File::open(&self.temp.0)?.sync_all();
             sync().map_err(|e| ImageError::io("sync", &self.temp.0, e))?;

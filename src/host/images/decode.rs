@@ -156,11 +156,11 @@ mod tests {
         let mut packed = Vec::with_capacity(zstd_safe::compress_bound(text.len()));
         zstd_safe::compress(&mut packed, &text, 3).unwrap();
         assert_eq!(read(&packed).unwrap(), text);
-        assert_eq!(read(&packed.repeat(3)).unwrap(), text.repeat(3), "frame after frame");
-        assert!(read(&packed[..packed.len() - 1]).is_err(), "a torn zstd stream is an error");
+        assert_eq!(read(&packed.repeat(3)).unwrap(), text.repeat(3), "concatenated frames");
+        assert!(read(&packed[..packed.len() - 1]).is_err(), "a truncated zstd stream is an error");
         assert_eq!(read(b"").unwrap(), b"");
         assert!(read(b"\xfd7zXZ\0rest").unwrap_err().to_string().contains("xz"));
-        assert!(read(&gzip(&text)[..50]).is_err(), "a torn gzip stream is an error");
+        assert!(read(&gzip(&text)[..50]).is_err(), "a truncated gzip stream is an error");
     }
 
     #[test]

@@ -115,7 +115,7 @@ pub enum ImageError {
     },
     /// A document download timed out.
     #[error(
-        "cannot {doing} {url}: {got} bytes came in {secs} s, and then it was given up: see to the \
+        "cannot {doing} {url}: timed out with {got} bytes received in {secs} s: check the \
          network between here and the registry, then try again"
     )]
     Slow {

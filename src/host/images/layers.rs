@@ -26,12 +26,12 @@ impl Inner {
         let path = fs_path.with_file_name("layer");
         let why = match record::read::<StoredLayer>(&path) {
             Ok(Some(layer)) if layer.diff_id == *diff_id => return Ok(Some(layer)),
-            Ok(Some(_)) => "it is of another layer".to_owned(),
+            Ok(Some(_)) => "it belongs to another layer".to_owned(),
             Ok(None) => "it is missing".to_owned(),
             Err(e) => e.damage(),
         };
         // A published directory is complete; only its metadata file must be rebuilt.
-        warn!("{} is damaged ({why}): made again", path.display());
+        warn!("{} is damaged ({why}): rebuilding it", path.display());
         let bytes = measure(&fs_path).map_err(|e| ImageError::io("measure", &fs_path, e))?;
         let layer = StoredLayer { diff_id: *diff_id, bytes };
         record::write(&path, &layer)?;
@@ -43,7 +43,7 @@ impl Inner {
     pub(super) fn make_layer(&self, want: Digest, source: impl Read) -> Result<StoredLayer> {
         let temp = self.temp("layer");
         let fs_path = temp.0.join("fs");
-        fs::create_dir_all(&fs_path).map_err(|e| ImageError::io("make", &fs_path, e))?;
+        fs::create_dir_all(&fs_path).map_err(|e| ImageError::io("create", &fs_path, e))?;
         set_mode(&fs_path, 0o755)?;
         let unpacked = unpack(source, &fs_path, self.limits())?;
         failpoint::hit(Point::ImageUnpacked);
@@ -75,7 +75,7 @@ impl Inner {
         let gone = || not_found(&format!("layer {}", layer.diff_id));
         let blob = layer.blob.ok_or_else(gone)?;
         let path = self.blob_path(&blob);
-        warn!("layer {} is gone: unpacking it again", layer.diff_id);
+        warn!("layer {} is missing: unpacking it again", layer.diff_id);
         self.verify_blob(&blob)?;
         let file = File::open(&path).map_err(|e| ImageError::io("open", &path, e))?;
         self.make_layer(layer.diff_id, file).map(drop)

@@ -28,7 +28,7 @@ pub struct Limits {
     pub archive_entries_max: u64,
     /// Images of an archive given to `load`.
     pub archive_images_max: usize,
-    /// Bytes that images leave free on the disk, so that the log and the tasks can go on.
+    /// Bytes that images leave free on the disk, for the Raft log and the tasks.
     pub disk_reserve_bytes: u64,
 }
 
@@ -107,7 +107,7 @@ impl SpaceGuard {
             return Ok(());
         }
         let stat = statvfs(&self.directory)
-            .map_err(|e| ImageError::io("look at the free space of", &self.directory, e))?;
+            .map_err(|e| ImageError::io("check the free space of", &self.directory, e))?;
         // The field widths differ between targets.
         #[allow(clippy::useless_conversion, reason = "u32 on 32-bit targets")]
         let free =

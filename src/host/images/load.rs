@@ -160,7 +160,7 @@ impl Inner {
             match entry.kind {
                 Kind::Directory => {}
                 _ if is_known => {
-                    return Err(ImageError::archive(&entry.path, "its name is there twice"));
+                    return Err(ImageError::archive(&entry.path, "duplicate entry name"));
                 }
                 Kind::Regular => {
                     let mut writer = BlobWriter::new(self)?;
@@ -171,7 +171,7 @@ impl Inner {
                 }
                 Kind::Symlink => {
                     let target = relative(&name, &entry.link)
-                        .ok_or_else(|| ImageError::archive(&entry.path, "it links out of it"))?;
+                        .ok_or_else(|| ImageError::archive(&entry.path, "link escapes the archive"))?;
                     archive.links.insert(name, target);
                 }
                 Kind::HardLink => {

@@ -181,7 +181,7 @@ pub(super) fn read_document(bytes: &[u8], what: &str, limits: &Limits) -> Result
     };
     let is_index = config.is_none();
     if raw.media_type.as_deref().is_some_and(|t| is_index_type(t) != is_index) {
-        return Err(bad("its mediaType says something else than its fields"));
+        return Err(bad("its mediaType does not match its fields"));
     }
     let Some(config) = config else {
         let manifests = manifests.into_iter().map(|raw| raw.checked(what));

@@ -97,12 +97,12 @@ mod tests {
         assert_eq!(
             look(19, 6_000),
             Seen::Fine,
-            "what an earlier window brought counts no more, but this is not over"
+            "the previous window no longer counts, and this one has not ended"
         );
         assert_eq!(look(20, 6_999), Seen::Slow);
         assert_eq!(look(30, 7_098), Seen::Stopped(99));
         assert_eq!(look(40, 7_198), Seen::Slow);
-        assert_eq!(look(60, 7_397), Seen::Stopped(199), "two windows in one look");
+        assert_eq!(look(60, 7_397), Seen::Stopped(199), "two windows in one check");
         assert_eq!(look(80, 9_397), Seen::Fine);
     }
 }

@@ -329,7 +329,7 @@ impl Pull<'_> {
 
     pub(super) fn given_up(&self, blob: &Descriptor) -> ImageError {
         let failed = self.failed.load(Ordering::Relaxed);
-        let why = if failed { "another layer failed" } else { "nobody waits for it any more" };
+        let why = if failed { "another layer failed" } else { "the pull was cancelled" };
         ImageError::Download { what: blob.digest, why: why.to_owned() }
     }
 
@@ -344,7 +344,7 @@ impl Pull<'_> {
         }
         // The receiver lives until every thread is done.
         if self.events.try_send(event).is_err() {
-            debug!("nobody listens to this pull any more");
+            debug!("the receiver of the pull's progress events is closed");
         }
     }
 }

@@ -29,7 +29,7 @@ impl Inner {
             };
             let image = match record::read::<StoredImage>(&path) {
                 Ok(Some(image)) if image.id == id => Some(image),
-                Ok(_) => self.rebuild(id, &path, "it is of another image"),
+                Ok(_) => self.rebuild(id, &path, "it belongs to another image"),
                 Err(e) => self.rebuild(id, &path, &e.damage()),
             };
             if let Some(image) = image {
@@ -133,7 +133,7 @@ impl Inner {
             // for the right platform.
             let shut_out = self.platform.shuts_out(&image.platform);
             if shut_out {
-                warn!("{name} is here for {} only, which this program cannot run", image.platform);
+                warn!("{name} is stored only for {}, which this binary cannot run", image.platform);
             }
             !shut_out
         });
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(known(&open("arm64")), [true; 3]);
         let store = open("arm");
         assert_eq!(known(&store), [false, true, true]);
-        assert!(store.resolve_for_task(&Digest([1; 32]).to_string()).is_ok(), "a container has it");
+        assert!(store.resolve_for_task(&Digest([1; 32]).to_string()).is_ok(), "still found by ID");
         fs::remove_dir_all(root).unwrap();
     }
 }

@@ -136,7 +136,7 @@ impl<'a> Session<'a> {
         }
         if let Err(e) = session.agent.get(format!("{}/v2/", session.base)).call() {
             if is_insecure {
-                debug!("{host} does not speak HTTPS ({e}): using HTTP");
+                debug!("{host} does not support HTTPS ({e}): using HTTP");
                 session.base = format!("http://{host}");
             } else {
                 session.agent = super::agent::agent(config, false, true)?;
@@ -338,7 +338,7 @@ impl<'a> Session<'a> {
             status => return Err(self.bad_status(doing, realm, status, response)),
         }
         let bytes = self.read_body(response, TOKEN_BYTES_MAX, doing, realm)?;
-        let what = || format!("answer of {realm}");
+        let what = || format!("response from {realm}");
         let answer: Answer =
             serde_json::from_slice(&bytes).map_err(|e| ImageError::manifest(what(), e))?;
         let token = answer.token.or(answer.access_token).filter(|token| !token.is_empty());
@@ -379,7 +379,7 @@ impl<'a> Session<'a> {
     pub(super) fn too_slow(&self, came: u64) -> String {
         let PaceLimits { window, window_bytes_min: least, .. } = &self.config.pace;
         format!(
-            "{host} sent {came} bytes in {window:?}, and less than {least} is given up: see to the \
+            "{host} sent {came} bytes in {window:?}, below the minimum of {least}: check the \
              network between here and {host}, then pull again",
             host = self.host
         )

@@ -92,7 +92,7 @@ impl ImageStore {
             make_directory(&root.join(name))?;
         }
         let temp = root.join("tmp");
-        remove_tree(&temp).map_err(|e| ImageError::io("empty", &temp, e))?;
+        remove_tree(&temp).map_err(|e| ImageError::io("clear", &temp, e))?;
         make_directory(&temp)?;
         let inner = Arc::new(Inner {
             root: root.to_owned(),
@@ -451,7 +451,7 @@ pub(super) fn not_found(name: &str) -> ImageError {
 
 fn make_directory(path: &Path) -> Result<()> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|e| ImageError::io("make the directory", path, e))
+    made.map_err(|e| ImageError::io("create the directory", path, e))
 }
 
 pub(super) fn ignore_missing(result: std::io::Result<()>) -> std::io::Result<()> {

@@ -107,7 +107,7 @@ impl<R: Read> TarStream<R> {
 
     fn set_data(&mut self, size: u64, name: &[u8]) -> Result<()> {
         let padded = size.checked_next_multiple_of(BLOCK as u64);
-        let padded = padded.ok_or_else(|| ImageError::archive(name, "its size is not possible"))?;
+        let padded = padded.ok_or_else(|| ImageError::archive(name, "its size is out of range"))?;
         self.left = size;
         self.padding = padded - size;
         Ok(())

@@ -38,7 +38,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(10);
 #[derive(Debug, thiserror::Error)]
 pub enum InstalledError {
     /// The daemon's process cannot be inspected.
-    #[error("cannot look at the daemon (process {pid})")]
+    #[error("cannot inspect the daemon (process {pid})")]
     Look {
         pid: u32,
         #[source]
@@ -51,7 +51,7 @@ pub enum InstalledError {
     )]
     Foreign { pid: u32 },
     /// The daemon cannot be stopped.
-    #[error("cannot end the daemon (process {pid})")]
+    #[error("cannot stop the daemon (process {pid})")]
     End {
         pid: u32,
         #[source]

@@ -78,7 +78,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The readiness socket failed.
-    #[error("cannot make the socket on which the daemon reports")]
+    #[error("cannot create the daemon's readiness socket")]
     Report(#[source] io::Error),
     /// The binary cannot be run.
     #[error("cannot run {exe}", exe = .exe.display())]
@@ -88,7 +88,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The daemon exited before it was ready.
-    #[error("it ended with {status}: {said} (log: {log})", log = .log.display())]
+    #[error("it exited with {status}: {said} (log: {log})", log = .log.display())]
     Ended {
         status: ExitStatus,
         /// The tail of its log.
@@ -257,7 +257,7 @@ fn tail(log: &Path, begin: u64) -> String {
         Ok(text)
     };
     match read() {
-        Ok(text) if text.is_empty() => "it said nothing".to_owned(),
+        Ok(text) if text.is_empty() => "no log output".to_owned(),
         Ok(text) => String::from_utf8_lossy(&text).trim().replace('\n', "; "),
         Err(error) => format!("its log cannot be read: {error}"),
     }

@@ -380,7 +380,7 @@ mod tests {
         ] {
             assert!(UNIT.lines().any(|found| found == line), "{line}");
         }
-        assert!(UNIT.contains("\nAfter=network.target "), "it begins after the network");
+        assert!(UNIT.contains("\nAfter=network.target "), "the unit starts after the network");
         // The units must not require the network or time synchronization.
         for line in UNIT.lines().chain(TASKS_UNIT.lines()) {
             let needs = ["Wants=", "Requires=", "BindsTo="].iter().any(|it| line.starts_with(it));

@@ -147,7 +147,7 @@ fn empty(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
     if let Err(error) = fs::remove_dir(root)
         && error.kind() != io::ErrorKind::NotFound
     {
-        log::debug!("{} stays: {error}", root.display());
+        log::debug!("cannot remove {}: {error}", root.display());
     }
     Ok(())
 }
@@ -196,7 +196,7 @@ mod tests {
             assert!(!program.exists() && !dir.join("skep.before-upgrade").exists());
         };
         remove();
-        assert!(data.join("images/of-mine").exists(), "it was never skep's");
+        assert!(data.join("images/of-mine").exists(), "unrelated files are preserved");
         fs::write(data.join(LOCK), "1\n").unwrap();
         remove();
         assert!(!data.exists());

@@ -51,7 +51,7 @@ pub enum UpgradeError {
         source: io::Error,
     },
     /// The file is not skep, or is built for another architecture.
-    #[error("{path} is no skep for this machine: {why}", path = .path.display())]
+    #[error("{path} is not a skep binary for this host: {why}", path = .path.display())]
     NotSkep { path: PathBuf, why: String },
     /// The binary cannot read this node's data.
     #[error(
@@ -68,10 +68,10 @@ pub enum UpgradeError {
         needed: u32,
     },
     /// Signals could not be blocked for the critical section.
-    #[error("cannot hold back signals")]
+    #[error("cannot block signals")]
     Signals(#[source] io::Error),
     /// The new binary did not become ready and was rolled back.
-    #[error("skep {new} did not get ready, and skep {old} runs again")]
+    #[error("skep {new} did not become ready; rolled back to skep {old}")]
     TakenBack {
         new: String,
         old: String,
@@ -80,7 +80,7 @@ pub enum UpgradeError {
     },
     /// Neither the new nor the restored binary became ready.
     #[error(
-        "skep {new} did not get ready, and skep {old} is back in its place and does not start either"
+        "skep {new} did not become ready; skep {old} was restored but does not start either"
     )]
     Down {
         new: String,
@@ -132,7 +132,7 @@ pub fn upgrade(
     }
     remove(&old)?;
     // If the old binary reappeared, the next boot would roll back the upgrade.
-    sync_folder_of(program).map_err(failed("write the folder of", program))?;
+    sync_folder_of(program).map_err(failed("sync the directory of", program))?;
     Ok(Upgraded { old: before, new })
 }
 
@@ -147,7 +147,7 @@ pub fn settle() {
     }
     let removed = remove(&old).and_then(|()| {
         // If the old binary reappeared, the next boot would roll back the upgrade.
-        sync_folder_of(&program).map_err(failed("write the folder of", &program))?;
+        sync_folder_of(&program).map_err(failed("sync the directory of", &program))?;
         remove(Path::new(MARK))
     });
     if let Err(stays) = removed {
@@ -156,7 +156,7 @@ pub fn settle() {
 }
 
 /// Guard that locks [`MARK`] and removes it on drop.
-struct Mark(#[expect(dead_code, reason = "it is locked")] File);
+struct Mark(#[expect(dead_code, reason = "only holds the lock")] File);
 
 impl Mark {
     fn set() -> Result<Self, UpgradeError> {
@@ -195,7 +195,7 @@ fn prepare(
         return Err(UpgradeError::TooOld { version: versions.0, supported, needed });
     }
     remove(old)?;
-    fs::hard_link(program, old).map_err(failed("keep", program))?;
+    fs::hard_link(program, old).map_err(failed("back up", program))?;
     Ok(versions)
 }
 
@@ -262,7 +262,7 @@ fn version(program: &Path, name: &Path) -> Result<String, UpgradeError> {
     let version = text.trim().strip_prefix(VERSION_HEAD).filter(|_| said.status.success());
     version
         .map(str::to_owned)
-        .ok_or_else(|| refused("it does not tell a version of skep".to_owned()))
+        .ok_or_else(|| refused("it does not print a skep version".to_owned()))
 }
 
 /// The highest feature level that a binary supports. Releases of level 1 reject the flag.
@@ -301,13 +301,13 @@ mod tests {
         program(&own, "skep version 1");
         program(&other, "something else");
         let error = tried(&other, &own).unwrap_err().to_string();
-        assert!(error.contains("other is no skep for this machine"), "{error}");
+        assert!(error.contains("other is not a skep binary for this host"), "{error}");
         fs::write(&other, b"\x7fELF\x02\x01\x01 of another machine").unwrap();
         assert!(matches!(tried(&other, &own), Err(UpgradeError::NotSkep { .. })));
         assert!(tried(&dir.join("none"), &own).is_err());
         // A directory opens but cannot be read, which simulates a failing or full disk.
         assert!(tried(&dir, &own).unwrap_err().to_string().starts_with("cannot write"));
-        assert!(!dir.join("skep.upgrade").exists(), "a part of a copy stays");
+        assert!(!dir.join("skep.upgrade").exists(), "a partial copy was left behind");
         assert!(fs::read_to_string(&own).unwrap().contains("version 1"));
         program(&new, "skep version 2");
         // The download need not be executable.

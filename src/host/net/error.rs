@@ -31,7 +31,7 @@ pub enum NetError {
     },
     #[error("cannot change the packet rules")]
     Nft(#[source] NftError),
-    #[error("cannot prepare the kernel's network")]
+    #[error("cannot apply the kernel's network settings")]
     Sysctl(#[source] SysctlError),
     /// A directory or file under the exec root.
     #[error("cannot {doing} {path}", path = .path.display())]
@@ -42,16 +42,16 @@ pub enum NetError {
         source: io::Error,
     },
     /// The kernel lacks veth support.
-    #[error("the kernel has no veth links (run: modprobe veth, or build it with CONFIG_VETH)")]
+    #[error("the kernel has no veth support (run: modprobe veth, or build it with CONFIG_VETH)")]
     NoVeth,
     /// Another interface already has a route to the address.
     #[error(
-        "the address {address} of task {task} is in use on another link of this machine (see: ip \
+        "the address {address} of task {task} is in use on another interface of this host (see: ip \
          route get {address})"
     )]
     AddressTaken { task: TaskId, address: Ipv4Addr },
     /// Another task's interface has the same name.
-    #[error("the link {link} of task {task} belongs to {owner:?}")]
+    #[error("the interface {link} of task {task} belongs to {owner:?}")]
     LinkTaken {
         task: TaskId,
         link: String,
@@ -62,7 +62,7 @@ pub enum NetError {
     #[error("task {task} has {detail}")]
     BadTask { task: TaskId, detail: String },
     /// Cannot spawn the thread that monitors the nft table.
-    #[error("cannot start the thread that keeps the packet rules")]
+    #[error("cannot start the thread that monitors the packet rules")]
     Watch(#[source] io::Error),
     /// Cannot spawn the namespace helper thread.
     #[error("cannot start a thread for the namespace of task {task}")]

@@ -35,11 +35,12 @@ impl Net {
         let open = |Chain { name, .. }: &Chain| {
             let links = &self.names.link_prefix;
             let rule = |end| format!("add rule {name} {end}ifname \"{links}*\" counter accept\n");
-            let done = self.nft.apply("let tasks' packets through", &(rule("i") + &rule("o")));
+            let done = self.nft.apply("allow task traffic", &(rule("i") + &rule("o")));
             let told = |err| {
                 format!(
-                    "tasks do not reach the outside: the nft chain \"{name}\" of another program drops what is \
-                     forwarded: {} (let through what comes from and goes to the links {links}*)",
+                    "tasks have no external connectivity: the nft chain \"{name}\" of another \
+                     program drops forwarded packets: {} (allow traffic from and to the \
+                     interfaces {links}*)",
                     chain::text(&err)
                 )
             };

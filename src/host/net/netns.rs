@@ -86,7 +86,7 @@ fn create(path: &Path) -> Result<(), NetnsError> {
         .map_err(|e| failed("create the pin", path, e))?;
     failpoint::hit(Point::NetPinFile);
     unshare(CloneFlags::CLONE_NEWNET)
-        .map_err(|e| failed("make the network namespace for", path, e))?;
+        .map_err(|e| failed("create the network namespace for", path, e))?;
     let own = Path::new("/proc/thread-self/ns/net");
     mount(Some(own), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
         .map_err(|e| failed("pin the network namespace", path, e))

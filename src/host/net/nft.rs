@@ -34,7 +34,7 @@ pub enum NftError {
     Late { doing: String, limit: Duration },
     /// The kernel lacks what the table needs.
     #[error(
-        "the kernel lacks a netfilter part that the table needs: nft says {said:?} (load or build \
+        "the kernel lacks a netfilter feature that the table needs: nft reports {said:?} (load or build \
          nf_tables, nft_ct, nft_masq, nft_nat, nft_chain_nat, nft_socket and nft_tproxy)"
     )]
     Kernel {
@@ -124,8 +124,8 @@ mod tests {
     fn hung_nft_is_killed() {
         let path = child::program_that_stands_still("nft");
         let nft = Nft { path: path.clone(), limit: Duration::from_millis(200) };
-        let err = nft.apply("let a task through", "x").unwrap_err();
-        assert_eq!(err.to_string(), "nft did not let a task through within 0 s and was killed");
+        let err = nft.apply("allow task traffic", "x").unwrap_err();
+        assert_eq!(err.to_string(), "nft did not allow task traffic within 0 s and was killed");
         std::fs::remove_file(path).unwrap();
     }
 

@@ -47,8 +47,8 @@ impl Net {
             let is_lan = |block: &&Subnet| block.prefix > WIDE_PREFIX_MAX && block.overlaps(own);
             let under = reached.iter().find(is_lan)?;
             Some(format!(
-                "tasks do not reach {under}, which this node does: the swarm's network {own} has the same addresses \
-                 (make that network anew, or the swarm with --default-addr-pool)"
+                "tasks cannot reach the host network {under}: it overlaps the swarm network {own} \
+                 (recreate that network, or recreate the swarm with --default-addr-pool)"
             ))
         };
         routes.iter().filter_map(|route| hidden(self.guarded(route)?.0)).collect()

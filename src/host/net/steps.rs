@@ -194,7 +194,7 @@ impl Setup<'_> {
 
     fn must(&self, name: &str, link: Option<Link>) -> Result<Link> {
         let gone = || NetlinkError::Refused {
-            doing: format!("use the link {name}, which another program has taken away"),
+            doing: format!("use the interface {name}, which another program has removed"),
             explanation: None,
             source: io::Error::from(io::ErrorKind::NotFound),
         };

@@ -33,10 +33,10 @@ impl Net {
             sources: task.addresses.iter().map(|a| (link.to_owned(), a.address)).collect(),
             networks: task.addresses.iter().map(|a| (a.subnet, a.reach)).collect(),
         };
-        match self.nft.apply("let a task through", &render_add(&self.names, &elements)) {
+        match self.nft.apply("allow task traffic", &render_add(&self.names, &elements)) {
             Err(NftError::TableGone) => {
                 if table.wanted {
-                    log::warn!("another program has flushed the nft table; it is made again");
+                    log::warn!("another program has flushed the nft table; recreating it");
                 }
                 self.replace_table(&mut socket, &mut table)
             }
@@ -58,7 +58,7 @@ impl Net {
                 .map_err(NetError::Host)
                 .and_then(|()| net.repair_table());
             match repaired {
-                Ok(true) => log::warn!("another program has removed the nft table; it is back"),
+                Ok(true) => log::warn!("another program has removed the nft table; restored it"),
                 Ok(false) => {
                     news(&mut told, net.warnings()).iter().for_each(|it| log::warn!("{it}"));
                 }
@@ -83,7 +83,7 @@ impl Net {
             sources: own.map(|r| (link.name.clone(), r.to)).collect(),
             networks: unused.iter().filter_map(|r| self.guarded(r)).collect(),
         };
-        match self.nft.apply("shut a task out", &render_remove(&self.names, &elements)) {
+        match self.nft.apply("deny task traffic", &render_remove(&self.names, &elements)) {
             Err(NftError::TableGone) => {}
             done => done.map_err(NetError::Nft)?,
         }
@@ -130,7 +130,7 @@ impl Net {
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
         let text = render(&self.names, &state) + &self.transit_rules();
         table.wanted = true;
-        self.nft.apply("make the table", &text).map_err(NetError::Nft)?;
+        self.nft.apply("create the table", &text).map_err(NetError::Nft)?;
         self.let_forwarded(table).iter().for_each(|warning| log::warn!("{warning}"));
         Ok(())
     }

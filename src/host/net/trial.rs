@@ -23,7 +23,7 @@ use crate::model::service::Protocol;
 /// The probe results.
 #[derive(Debug)]
 pub struct Trial {
-    /// A veth link.
+    /// Whether a veth pair can be created.
     pub veth: Result<()>,
     /// The packet rules.
     pub rules: std::result::Result<(), NftError>,
@@ -66,7 +66,7 @@ fn rules(nft: &Nft, names: &Names) -> std::result::Result<(), NftError> {
     let subnet = Subnet { base: Ipv4Addr::new(10, 0, 0, 0), prefix: 24 };
     let source = (format!("{}0", names.link_prefix), Ipv4Addr::new(10, 0, 0, 2));
     let state = NetState { sources: [source].into(), networks: [(subnet, Reach::Joined)].into() };
-    nft.apply("make a table", &render(names, &state))
+    nft.apply("create a table", &render(names, &state))
 }
 
 fn redirection(nft: &Nft, names: &Names) -> std::result::Result<(), NftError> {

@@ -55,13 +55,13 @@ const EXPLANATION_ATTR: u16 = 1;
 pub enum NetlinkError {
     #[error("cannot open a netlink socket")]
     Open(#[source] io::Error),
-    #[error("cannot ask the kernel to {doing}")]
+    #[error("cannot send the netlink request to {doing}")]
     Send {
         doing: String,
         #[source]
         source: io::Error,
     },
-    #[error("no answer from the kernel to: {doing}")]
+    #[error("no response from the kernel to: {doing}")]
     Receive {
         doing: String,
         #[source]

@@ -25,7 +25,7 @@ pub enum RouteKind {
     Link,
     /// Sends it to a gateway.
     Gateway(Ipv4Addr),
-    /// Answers "unreachable".
+    /// Rejects it as unreachable.
     Unreachable,
     /// Anything else; only read, never written.
     Other,
@@ -58,7 +58,7 @@ impl Socket {
         let request = Request::new(RTM_NEWADDR, &fixed)
             .with(IFA_ADDRESS, &address.octets())
             .with(IFA_LOCAL, &address.octets());
-        let doing = format!("put the address {address} on {}", link.name);
+        let doing = format!("add the address {address} to {}", link.name);
         match self.change(&doing, request, CREATE | EXCLUSIVE) {
             Err(error) if error.is_exists() => Ok(()),
             done => done,

@@ -57,7 +57,7 @@ pub struct Home {
 /// Creates the cgroups and moves the daemon into its own. Idempotent.
 pub fn enter(data_root: &Path) -> Result<Home, CgroupHomeError> {
     let root = Path::new(ROOT);
-    let kind = statfs(root).map_err(|e| failed("look at", root, e.into()))?.filesystem_type();
+    let kind = statfs(root).map_err(|e| failed("inspect", root, e.into()))?.filesystem_type();
     let own = fs::read_to_string("/proc/self/cgroup")
         .map_err(|e| failed("read", Path::new("/proc/self/cgroup"), e))?;
     let tasks_unit = tasks_unit(&own).filter(|unit| below(unit).is_dir());
@@ -73,7 +73,7 @@ pub fn enter(data_root: &Path) -> Result<Home, CgroupHomeError> {
     let mut daemon_procs = Vec::new();
     if let Some(daemon) = &place.daemon {
         let folder = below(daemon);
-        fs::create_dir_all(&folder).map_err(|e| failed("make the cgroup", &folder, e))?;
+        fs::create_dir_all(&folder).map_err(|e| failed("create the cgroup", &folder, e))?;
         let procs = folder.join("cgroup.procs");
         fs::write(&procs, "0").map_err(|e| failed("enter the cgroup", &folder, e))?;
         daemon_procs.push(procs);
@@ -91,7 +91,7 @@ pub fn remove(data_root: &Path) {
             if let Err(error) = fs::remove_dir(&folder)
                 && error.kind() != io::ErrorKind::NotFound
             {
-                log::debug!("{} stays: {error}", folder.display());
+                log::debug!("cannot remove {}: {error}", folder.display());
             }
         }
     }
@@ -129,7 +129,7 @@ fn wait_for_holder(unit: &Path) {
     let deadline = Instant::now() + HOLDER_WAIT;
     while fs::read_to_string(&procs).is_ok_and(|text| !text.is_empty()) {
         if Instant::now() > deadline {
-            log::warn!("a process stays in {}: limits may not work", unit.display());
+            log::warn!("a process remains in {}: limits may not work", unit.display());
             return;
         }
         thread::sleep(HOLDER_PAUSE);
@@ -149,7 +149,7 @@ fn open_up(path: &str) -> Result<(), CgroupHomeError> {
         folder.push(name);
         match fs::create_dir(&folder) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(failed("make the cgroup", &folder, error));
+                return Err(failed("create the cgroup", &folder, error));
             }
             _ => {}
         }

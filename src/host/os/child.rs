@@ -33,7 +33,7 @@ pub enum ChildError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The program timed out.
-    #[error("it did not end within {} s and was killed", .0.as_secs())]
+    #[error("it did not exit within {} s and was killed", .0.as_secs())]
     Late(Duration),
 }
 
@@ -208,7 +208,7 @@ mod tests {
             .unwrap()
             .success()
         {
-            assert!(Instant::now() < until, "sleep {name} lives on");
+            assert!(Instant::now() < until, "sleep {name} is still running");
         }
     }
 }

@@ -100,7 +100,7 @@ static OFFSET: OnceLock<PathBuf> = OnceLock::new();
 pub fn set_wrong_by(file: PathBuf) {
     // The first file set wins.
     if OFFSET.set(file).is_err() {
-        log::debug!("the wall clock is wrong by another file already");
+        log::debug!("the wall clock offset file is already set");
     }
 }
 

@@ -36,25 +36,25 @@ pub enum ControlError {
     #[error("cannot use the control socket {path}")]
     Path { path: PathBuf, source: Errno },
     /// Nothing is listening on the socket.
-    #[error("nobody listens on the control socket {path}")]
+    #[error("no process is listening on the control socket {path}")]
     Nobody { path: PathBuf, source: Errno },
     /// The peer runs as another user.
-    #[error("the control socket's other side runs as user {uid}; it is not listened to")]
+    #[error("rejected a control socket peer that runs as user {uid}")]
     Stranger { uid: u32 },
     /// A system call failed.
     #[error("cannot {doing} on the control socket")]
     Io { doing: &'static str, source: Errno },
     /// The peer disconnected.
-    #[error("the other side of the control socket is gone")]
+    #[error("the control socket peer disconnected")]
     Gone,
     /// The peer did not respond in time.
-    #[error("no answer on the control socket within {0:?}")]
+    #[error("no response on the control socket within {0:?}")]
     Late(Duration),
     /// The peer sent a malformed message.
-    #[error("the other side of the control socket sent what is not a message")]
+    #[error("the control socket peer sent a malformed message")]
     Message(#[source] BadMessage),
     /// The response does not match the request.
-    #[error("unexpected answer on the control socket: {0}")]
+    #[error("unexpected response on the control socket: {0}")]
     Unexpected(String),
 }
 
@@ -129,12 +129,12 @@ impl Channel {
 
     fn checked(fd: OwnedFd) -> Result<Self, ControlError> {
         let failed = |doing| move |source| ControlError::Io { doing, source };
-        let peer = getsockopt(&fd, sockopt::PeerCredentials).map_err(failed("ask who connects"))?;
+        let peer = getsockopt(&fd, sockopt::PeerCredentials).map_err(failed("get the peer credentials"))?;
         let own = nix::unistd::geteuid().as_raw();
         if peer.uid() != 0 && peer.uid() != own {
             return Err(ControlError::Stranger { uid: peer.uid() });
         }
-        let room = failed("make room");
+        let room = failed("set the send buffer size");
         setsockopt(&fd, sockopt::SndBuf, &SEND_BUFFER_BYTES).map_err(room)?;
         Ok(Self { fd })
     }
@@ -142,7 +142,7 @@ impl Channel {
     /// Sends without blocking. Returns false if the send would block.
     ///
     /// # Errors
-    /// [`ControlError::Gone`] when the other side is gone.
+    /// [`ControlError::Gone`] if the peer disconnected.
     pub fn try_send(
         &self,
         message: &Message,

@@ -116,7 +116,7 @@ mod tests {
         fs::rename(&inner, tree.join("deep")).unwrap();
         remove_tree(&tree).unwrap();
         assert!(!tree.exists());
-        assert!(outside.join("keep").exists(), "what a link points to stays");
+        assert!(outside.join("keep").exists(), "symlink targets are preserved");
         remove_tree(&tree).unwrap();
         remove_tree(&base).unwrap();
         assert!(!base.exists());

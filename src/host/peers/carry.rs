@@ -94,7 +94,7 @@ impl Connection {
                     && receiver.answers_pings()
                     && pongs.try_send(number).is_err()
                 {
-                    log::trace!("pings come faster than their answers go");
+                    log::trace!("dropping a pong: the queue is full");
                 }
                 hear(message);
             }
@@ -105,7 +105,7 @@ impl Connection {
             sender.close().await;
         }
         if within(LAST_WORDS, hearing).await.is_none() {
-            log::trace!("the other end does not end the call");
+            log::trace!("the peer did not close the connection in time");
         }
         said
     }

@@ -46,22 +46,22 @@ pub enum ConnectionError {
     #[error("the other node closed the connection")]
     Closed,
     /// A read or write timed out after this long.
-    #[error("the other node was silent for {} s", .0.as_secs())]
+    #[error("the other node did not respond for {} s", .0.as_secs())]
     Silent(Duration),
     /// The network or TLS failed.
     #[error("the connection failed")]
     Io(#[source] io::Error),
     /// A message is too long or malformed.
-    #[error("the message cannot be used")]
+    #[error("invalid message")]
     Wire(#[from] WireError),
     /// A message that does not belong to the call.
-    #[error("a message of kind {} does not belong to this call", .0.0)]
+    #[error("unexpected message of kind {} in this call", .0.0)]
     Unexpected(Kind),
     /// The other end refused the call.
     #[error(transparent)]
     Refused(Refusal),
     /// The peer is no longer authorised: it was removed or demoted.
-    #[error("the other node is not heard any more: {0}")]
+    #[error("the other node is no longer authorised: {0}")]
     Unheard(Refusal),
 }
 
@@ -281,7 +281,7 @@ impl Sender {
     pub async fn close(mut self) {
         let closed = within(SILENCE_MAX, self.half.close()).await;
         if let Some(Err(err)) = closed {
-            log::trace!("cannot close a connection in order: {err}");
+            log::trace!("cannot close a connection gracefully: {err}");
         }
     }
 }

@@ -59,35 +59,35 @@ pub enum DialError {
         source: io::Error,
     },
     /// The peer does not speak the node protocol.
-    #[error("what answers at {address} is not a manager of a skep swarm")]
+    #[error("the server at {address} is not a manager of a skep swarm")]
     NotANode {
         address: SocketAddr,
         #[source]
         source: io::Error,
     },
     /// The peer accepted the connection but did not respond in time.
-    #[error("{address} took the connection, but did not answer in time")]
+    #[error("{address} accepted the connection but did not respond in time")]
     Silent { address: SocketAddr },
     /// One side does not trust the other's root CA.
-    #[error("the node at {address} is of another swarm")]
+    #[error("the node at {address} belongs to another swarm")]
     OtherCluster { address: SocketAddr },
     /// The peer's certificate does not chain to the root CA in the join token.
     #[error(
-        "the join token is not of the swarm at {address} (use the token that a manager of that \
+        "the join token is not for the swarm at {address} (use the token that a manager of that \
          swarm prints, and that manager's address)"
     )]
     OtherRoot { address: SocketAddr },
     /// A different node is at this address.
-    #[error("at {address} answers node {found}, not {expected}")]
+    #[error("the node at {address} is {found}, not {expected}")]
     OtherNode { address: SocketAddr, expected: NodeId, found: NodeId },
     /// The peer is a worker.
-    #[error("node {node} at {address} is a worker (call a manager)")]
+    #[error("node {node} at {address} is a worker (use a manager's address)")]
     NotAManager { address: SocketAddr, node: NodeId },
     /// The peer was removed from the cluster.
     #[error("node {node} at {address} was removed from the swarm")]
     Removed { address: SocketAddr, node: NodeId },
     /// The peer refused the call.
-    #[error("{address} refuses: {refusal}")]
+    #[error("{address} refused the request: {refusal}")]
     Refused { address: SocketAddr, refusal: Refusal },
     /// The connection broke.
     #[error("the call to {address} failed")]

@@ -121,7 +121,7 @@ impl Endpoint {
 impl Current {
     fn new(credentials: &Credentials, trust: &Trust) -> Result<Self, PkiError> {
         let failed =
-            |err: rustls::Error| PkiError::Make { what: "a TLS setup", why: err.to_string() };
+            |err: rustls::Error| PkiError::Make { what: "a TLS configuration", why: err.to_string() };
         let client = tls::client(Accept::Trusted(trust.clone()), Some(credentials));
         let server = tls::server(trust.clone(), credentials);
         Ok(Self {

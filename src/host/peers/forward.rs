@@ -73,7 +73,7 @@ impl Forwarder {
                     Err(ConnectionError::Refused(refusal)) => {
                         return Err(DialError::Refused { address, refusal }.into());
                     }
-                    Err(err) => log::debug!("a kept connection to the leader failed: {err}"),
+                    Err(err) => log::debug!("a pooled connection to the leader failed: {err}"),
                 }
             }
             let dial = self.endpoint.dial(address, Expected::Node(leader), Call::Forward);

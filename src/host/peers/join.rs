@@ -41,7 +41,7 @@ pub struct JoinCredentials {
 impl std::fmt::Debug for JoinCredentials {
     /// Omits the keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Papers").field("managers", &self.managers).finish_non_exhaustive()
+        f.debug_struct("JoinCredentials").field("managers", &self.managers).finish_non_exhaustive()
     }
 }
 
@@ -59,7 +59,7 @@ pub async fn join(
 ) -> Result<JoinCredentials, DialError> {
     let pki = |source| DialError::Pki { address, source };
     let config = tls::client(Accept::Pinned(token.root), None)
-        .map_err(|err| pki(PkiError::Make { what: "a TLS setup", why: err.to_string() }))?;
+        .map_err(|err| pki(PkiError::Make { what: "a TLS configuration", why: err.to_string() }))?;
     let stream = dial::tls(address, Arc::new(config), ANY_NAME.to_owned()).await?;
     let shown = dial::shown(&stream);
     let root = tls::pinned(token.root, shown).map_err(pki)?;

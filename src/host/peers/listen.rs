@@ -63,7 +63,7 @@ pub struct Welcomed {
 #[derive(Debug, thiserror::Error)]
 pub enum GreetError {
     /// The TLS handshake timed out.
-    #[error("no TLS within {} s", HANDSHAKE_MAX.as_secs())]
+    #[error("the TLS handshake timed out after {} s", HANDSHAKE_MAX.as_secs())]
     Slow,
     /// TLS failed: the peer is not a node of this cluster.
     #[error("TLS failed")]
@@ -72,7 +72,7 @@ pub enum GreetError {
     #[error(transparent)]
     Pki(PkiError),
     /// The `Hello` exchange failed.
-    #[error("the greeting failed")]
+    #[error("the Hello exchange failed")]
     Connection(#[from] ConnectionError),
     /// The call was refused, and the peer was sent the reason.
     #[error("refused: {0}")]
@@ -82,7 +82,7 @@ pub enum GreetError {
     #[error("refused: {refusal}")]
     Former { node: NodeId, refusal: Refusal },
     /// The unauthenticated connection was evicted to free its permit.
-    #[error("it made room for another one")]
+    #[error("evicted to admit a newer connection")]
     Crowded,
     /// The peer has reached its connection limit.
     #[error("the node has too many connections")]
@@ -122,7 +122,7 @@ impl Listener {
             };
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
             let Some(seat) = self.seats.stranger(address.ip()) else {
-                log::debug!("{address}: closed, too many nodes connect just now");
+                log::debug!("{address}: closed: too many unauthenticated connections");
                 continue;
             };
             if let Err(err) = super::dial::tune(socket.get_ref()) {
@@ -218,7 +218,7 @@ fn refused(hello: &Hello, caller: Option<&Caller>, refusal: Refusal) -> GreetErr
 async fn tell(mut connection: Connection, refusal: Refusal) {
     match connection.sender.send(&Message::Refused(refusal)).await {
         Ok(()) => connection.sender.close().await,
-        Err(err) => log::debug!("cannot tell a refusal: {}", chain::text(&err)),
+        Err(err) => log::debug!("cannot send a refusal: {}", chain::text(&err)),
     }
 }
 

@@ -77,7 +77,7 @@ impl Outbox {
     fn add(&self, message: &Message, spare: usize) -> bool {
         let mut frame = Vec::new();
         if let Err(err) = message.encode_into(self.level, &mut frame) {
-            log::error!("a message to another node is dropped: {err}");
+            log::error!("dropping a message to another node: {err}");
             return false;
         }
         let length = frame.len();

@@ -1,4 +1,4 @@
-//! Connection limits. A `ConnectionPermit` is a permit, and a `Stranger` is an unauthenticated connection.
+//! Limits on incoming connections. Each connection holds a `ConnectionPermit`.
 //! There is one small pool for unauthenticated connections and a limit per node.
 //!
 //! Unauthenticated peers cannot lock others out: when their pool is full, a new connection evicts
@@ -216,7 +216,7 @@ mod tests {
             |held: &Vec<ConnectionPermit>| held.iter().filter(|seat| !has_to_go(seat)).count();
         let mut first: Vec<ConnectionPermit> = many(1);
         assert_eq!((first.len(), kept(&first)), (1_000, STRANGERS_OF_ADDRESS_MAX));
-        assert!(has_to_go(&first[0]) && !has_to_go(&first[999]), "the oldest ones go");
+        assert!(has_to_go(&first[0]) && !has_to_go(&first[999]), "the oldest are evicted");
         let others: [Vec<ConnectionPermit>; 2] = [many(2), many(3)];
         assert_eq!(kept(&first) + kept(&others[0]) + kept(&others[1]), STRANGERS_MAX);
         // A joining host gets a permit and keeps it.
@@ -267,7 +267,7 @@ mod tests {
         let users: Vec<ConnectionPermit> = all(For::Users).collect();
         assert_eq!(users.len(), OF_USERS_MAX);
         let held: Vec<ConnectionPermit> = all(For::Itself).collect();
-        assert_eq!(held.len(), OF_NODE_MAX, "its users take none of the node's own");
+        assert_eq!(held.len(), OF_NODE_MAX, "user calls have a separate limit");
         assert!(take(2, For::Itself).is_some());
         drop(held);
         assert!(take(1, For::Itself).is_some());

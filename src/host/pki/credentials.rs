@@ -44,7 +44,7 @@ pub enum CredentialsError {
         source: PkiError,
     },
     /// The private key is sealed, and no available secret decrypts it.
-    #[error("the key in {} is sealed, and node/vault does not hold what opens it (leave the swarm and join again)", path.display())]
+    #[error("the key in {} is sealed, and the secret in node/vault does not decrypt it (leave the swarm and join again)", path.display())]
     Sealed { path: PathBuf },
 }
 

@@ -26,7 +26,7 @@ pub use self::trust::{Root, Trust, Verified};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
     /// Creating a key, request or certificate failed.
-    #[error("cannot make {what}: {why}")]
+    #[error("cannot create {what}: {why}")]
     Make {
         what: &'static str,
         /// The library's error message.
@@ -42,9 +42,9 @@ pub enum PkiError {
     #[error("the certificate request is not signed by its own key")]
     RequestSignature,
     /// The certificate does not chain to a trusted root.
-    #[error("the certificate is of another cluster")]
+    #[error("the certificate belongs to another cluster")]
     Untrusted,
     /// The certificate does not chain to the root pinned by the join token.
-    #[error("the join token is of another cluster")]
+    #[error("the join token belongs to another cluster")]
     OtherRoot,
 }

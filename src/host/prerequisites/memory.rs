@@ -21,7 +21,7 @@ pub(super) fn advice(root: &Path) -> String {
         }
         // The firmware reads only the first line, so a line appended with `tee -a` has no effect.
         Some(name) if has_word(read(name).lines().next().unwrap_or_default()) => {
-            "reboot: it is turned on from then on".to_owned()
+            "reboot to enable it".to_owned()
         }
         Some(name) if is_pi => {
             format!("add {ON} to the one line in /{name}, then reboot")

@@ -114,7 +114,7 @@ fn program(exe: &Path) -> Finding {
         return Finding::new("program", Verdict::Good, shown.to_string());
     }
     let detail = format!(
-        "each boot is to start {shown}, which may be gone by then: install it first (sudo install \
+        "systemd will start {shown} at boot, but it may be deleted: install it first (sudo install \
          {shown} /usr/local/bin/skep)"
     );
     Finding::new("program", Verdict::Poor, detail)
@@ -149,14 +149,14 @@ fn disk(place: &Path) -> Finding {
         Err(error) => return Finding::of::<&str, _>("disk", Err(error)),
     };
     if mount.flags().contains(FsFlags::ST_RDONLY) {
-        return Finding::new("disk", Verdict::Missing, format!("{shown} can only be read"));
+        return Finding::new("disk", Verdict::Missing, format!("{shown} is read-only"));
     }
     #[allow(clippy::useless_conversion, reason = "they are 32 bits wide on some targets")]
     let bytes =
         u64::from(mount.blocks_available()).saturating_mul(u64::from(mount.fragment_size()));
     let free = format!("{} free on {shown}", human_size(bytes));
     if bytes < DISK_BYTES_MIN {
-        Finding::new("disk", Verdict::Missing, format!("{free}: make room"))
+        Finding::new("disk", Verdict::Missing, format!("{free}: free up space"))
     } else if bytes < DISK_BYTES_POOR {
         Finding::new("disk", Verdict::Poor, format!("{free}: few images fit"))
     } else {
@@ -169,7 +169,7 @@ fn overlay(place: &Path) -> Finding {
     let is_unknown = |source: &io::Error| source.raw_os_error() == Some(Errno::ENODEV as i32);
     if matches!(&tried, Err(RuntimeError::File { source, .. }) if is_unknown(source)) {
         let detail =
-            "the kernel has none (run: modprobe overlay, or build it with CONFIG_OVERLAY_FS)";
+            "not supported by the kernel (run: modprobe overlay, or build it with CONFIG_OVERLAY_FS)";
         return Finding::new("overlayfs", Verdict::Missing, detail);
     }
     Finding::of("overlayfs", tried.map(|()| format!("on {}", place.display())))
@@ -201,7 +201,7 @@ fn cgroups(found: &mut Vec<Finding>) {
         Finding::new(
             "cgroup memory",
             Verdict::Poor,
-            format!("limits of memory have no effect: {advice}"),
+            format!("memory limits have no effect: {advice}"),
         )
     });
 }
@@ -226,7 +226,7 @@ fn port((kind, number, what): (&str, u16, &str)) -> Finding {
         Ok(()) => Finding::new(&name, Verdict::Good, format!("free, for {what}")),
         Err(error) => {
             let see = if kind == "udp" { "ss -lunp" } else { "ss -ltnp" };
-            let detail = format!("needed for {what}: {error} (who has it: {see} sport = {number})");
+            let detail = format!("needed for {what}: {error} (find the process: {see} sport = {number})");
             Finding::new(&name, Verdict::Missing, detail)
         }
     }

@@ -130,7 +130,7 @@ pub(super) fn config(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
     let spec = &parts.inputs.container;
     if parts.hostname.len() > HOSTNAME_BYTES_MAX || parts.hostname.contains('\0') {
         return Err(RuntimeError::Spec(format!(
-            "invalid hostname {:?}: at most {HOSTNAME_BYTES_MAX} bytes are possible",
+            "invalid hostname {:?}: at most {HOSTNAME_BYTES_MAX} bytes are allowed",
             parts.hostname
         )));
     }

@@ -55,7 +55,7 @@ impl Cgroups {
     /// No cgroups are mounted.
     pub fn detect(parent: &str) -> Result<Self, RuntimeError> {
         let parent = format!("/{}", parent.trim_matches('/'));
-        let unified = statfs(ROOT).doing("look at", ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC;
+        let unified = statfs(ROOT).doing("inspect", ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC;
         if unified {
             let root = PathBuf::from(ROOT);
             let path = root.join("cgroup.controllers");
@@ -153,7 +153,7 @@ impl Cgroups {
             let folder = above.join(name);
             match fs::create_dir(&folder) {
                 Err(err) if err.kind() == io::ErrorKind::AlreadyExists => {}
-                made => made.doing("make the cgroup", &folder)?,
+                made => made.doing("create the cgroup", &folder)?,
             }
             // In v1 a cpuset accepts no processes until these are set, and they are not inherited.
             for file in ["cpuset.mems", "cpuset.cpus"] {

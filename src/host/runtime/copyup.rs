@@ -65,7 +65,7 @@ impl Source {
             for entry in fs::read_dir(&from).doing("list", &from)? {
                 let name = entry.doing("list", &from)?.file_name();
                 let (source, copy) = (from.join(&name), into.join(&name));
-                let meta = fs::symlink_metadata(&source).doing("look at", &source)?;
+                let meta = fs::symlink_metadata(&source).doing("inspect", &source)?;
                 if meta.nlink() > 1 && !meta.is_dir() {
                     let first =
                         links.entry((meta.dev(), meta.ino())).or_insert_with(|| copy.clone());
@@ -82,7 +82,7 @@ impl Source {
         }
         // Set directory times last, innermost first. Doing so does not change the parent's time.
         for (from, into) in folders.iter().skip(1).rev() {
-            let meta = fs::symlink_metadata(from).doing("look at", from)?;
+            let meta = fs::symlink_metadata(from).doing("inspect", from)?;
             copy_times(into, &meta).doing("set the time of", into)?;
         }
         Ok(())
@@ -92,10 +92,10 @@ impl Source {
 fn copy_one(source: &Path, copy: &Path, meta: &Metadata) -> Result<(), RuntimeError> {
     let kind = meta.file_type();
     if kind.is_dir() {
-        fs::create_dir(copy).doing("make the folder", copy)?;
+        fs::create_dir(copy).doing("create the directory", copy)?;
     } else if kind.is_symlink() {
         let target = fs::read_link(source).doing("read the link", source)?;
-        symlink(target, copy).doing("make the link", copy)?;
+        symlink(target, copy).doing("create the symlink", copy)?;
     } else if kind.is_file() {
         fs::copy(source, copy).doing("copy to", copy)?;
     } else {
@@ -105,7 +105,7 @@ fn copy_one(source: &Path, copy: &Path, meta: &Metadata) -> Result<(), RuntimeEr
             () if kind.is_block_device() => SFlag::S_IFBLK,
             () => SFlag::S_IFSOCK,
         };
-        mknod(copy, flag, Mode::S_IRUSR, meta.rdev()).doing("make", copy)?;
+        mknod(copy, flag, Mode::S_IRUSR, meta.rdev()).doing("create", copy)?;
     }
     lchown(copy, Some(meta.uid()), Some(meta.gid())).doing("change the owner of", copy)?;
     if kind.is_symlink() {
@@ -174,7 +174,7 @@ fn c_path(path: &Path) -> io::Result<CString> {
 
 /// Copies the owner and mode of directory `from` to `to`.
 pub(super) fn copy_owner(from: &Path, to: &Path) -> Result<(), RuntimeError> {
-    let meta = fs::metadata(from).doing("look at", from)?;
+    let meta = fs::metadata(from).doing("inspect", from)?;
     lchown(to, Some(meta.uid()), Some(meta.gid())).doing("change the owner of", to)?;
     fs::set_permissions(to, fs::Permissions::from_mode(meta.mode() & 0o7777))
         .doing("change the mode of", to)

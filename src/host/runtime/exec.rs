@@ -103,7 +103,7 @@ impl Runtime {
         }
         let places = self.places(asked.task);
         let process = self.exec_process(asked, &places.exec.join("bundle"), &places.root())?;
-        let number = entropy::u128().doing("make a number for a process in", &places.exec)?;
+        let number = entropy::u128().doing("generate an exec ID in", &places.exec)?;
         let above = places.exec.join("exec");
         make_dir(&above, 0o700)?;
         let dir = above.join(format!("{number:032x}"));
@@ -169,7 +169,7 @@ impl Runtime {
     }
 
     fn start_exec(&self, asked: &AskedExec, dir: &Path) -> Result<Process, ExecError> {
-        let (own, theirs) = UnixStream::pair().doing("make a socket for", dir)?;
+        let (own, theirs) = UnixStream::pair().doing("create a socket for", dir)?;
         let mut child = Command::new(&self.config.exe)
             .args(["shim", "exec", "dir"])
             .arg(dir)
@@ -187,12 +187,12 @@ impl Runtime {
             .stderr(Stdio::null())
             .spawn()
             .doing("run the shim", &self.config.exe)?;
-        let streams = Streams::new(asked).doing("make pipes for", dir)?;
-        streams.give(&own).doing("give streams to the shim of", dir)?;
+        let streams = Streams::new(asked).doing("create pipes for", dir)?;
+        streams.give(&own).doing("send streams to the shim of", dir)?;
         let Streams { stdin, stdout, stderr, theirs } = streams;
         drop(theirs);
         child.wait().doing("wait for the shim", &self.config.exe)?;
-        own.set_read_timeout(Some(LIMIT + SHIM_LIMIT)).doing("hear the shim of", dir)?;
+        own.set_read_timeout(Some(LIMIT + SHIM_LIMIT)).doing("read from the shim of", dir)?;
         let terminal = hear_start(&own)?;
         let open = |file: Option<OwnedFd>| -> Result<Option<Arc<Async<File>>>, RuntimeError> {
             let file = file.map(|file| Async::new(File::from(file))).transpose();
@@ -280,7 +280,7 @@ impl Streams {
 
 /// Waits for the shim to report the start. Returns the terminal, if there is one.
 fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
-    let silent = |err: io::Error| RuntimeError::Shim(format!("of a new process is silent: {err}"));
+    let silent = |err: io::Error| RuntimeError::Shim(format!("did not respond to the exec: {err}"));
     let mut word = [0];
     let mut iov = [IoSliceMut::new(&mut word)];
     let mut space = nix::cmsg_space!([i32; 1]);
@@ -298,7 +298,7 @@ fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
     let heard = message.bytes;
     match word[0] {
         _ if heard == 0 => {
-            Err(RuntimeError::Shim("of a new process ended at once".to_owned()).into())
+            Err(RuntimeError::Shim("exited before the exec started".to_owned()).into())
         }
         STARTED => Ok(terminal),
         FAILED => {
@@ -308,7 +308,7 @@ fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
             Err(ExecError::Runc(why))
         }
         other => {
-            Err(RuntimeError::Shim(format!("of an exec sent the unknown status {other}")).into())
+            Err(RuntimeError::Shim(format!("sent the unknown exec status {other}")).into())
         }
     }
 }
@@ -319,7 +319,7 @@ impl Input {
         while !bytes.is_empty() {
             match self.0.write_with(|mut file| file.write(bytes)).await {
                 Ok(count) => bytes = &bytes[count..],
-                Err(err) => return log::debug!("a process reads no more: {err}"),
+                Err(err) => return log::debug!("an exec process closed its stdin: {err}"),
             }
         }
     }
@@ -378,7 +378,7 @@ impl End {
     pub fn keep(&self) {
         let mut control = self.control.get_ref();
         if let Err(err) = control.write_all(&[KEEP]) {
-            log::debug!("a process cannot be kept, it has ended: {err}");
+            log::debug!("cannot detach an exec process that has exited: {err}");
         }
     }
 }

@@ -97,7 +97,7 @@ pub(super) fn open_tail(path: &Path, count: u64) -> Result<Option<File>, Runtime
             Ok(false) => {}
             Err(err) => return Err(err).doing("search the log", path),
         }
-        let inode = file.metadata().doing("look at", path)?.ino();
+        let inode = file.metadata().doing("inspect", path)?.ino();
         at = open_one(path, Which::Before(inode))?;
         if at.is_none() {
             // Fewer lines than wanted: from the start of the oldest.

@@ -58,7 +58,7 @@ pub enum LogNext {
     Line(LogLine),
     /// No new entry before the timeout. Check that the client is still connected, then retry.
     Idle,
-    /// There will be no more.
+    /// The log has ended.
     End,
 }
 
@@ -197,7 +197,7 @@ impl LogReader {
         }
     }
 
-    /// At the end of a file: goes on with the next one, or with what follows after a rotation.
+    /// Moves to the next file at EOF, handling rotation. Returns true if there may be more to read.
     fn advance(&mut self) -> Result<bool, RuntimeError> {
         let path = self.places.log();
         let Some(current) = &mut self.current else {
@@ -206,7 +206,7 @@ impl LogReader {
             }
             return Ok(self.current.is_some());
         };
-        let meta = current.get_ref().metadata().doing("look at", &path)?;
+        let meta = current.get_ref().metadata().doing("inspect", &path)?;
         let next = if self.query.follow {
             let position = current.stream_position().doing("read", &path)?;
             if meta.len() < position {
@@ -223,14 +223,14 @@ impl LogReader {
                 _ => return Ok(false),
             }
             let next = open_one(&path, Which::After(meta.ino()))?;
-            // Once more to the end of this one: it may have grown before it was rotated.
+            // Finish the current file first: it may have grown before it was rotated.
             if current.get_ref().metadata().is_ok_and(|now| now.len() > position) {
                 return Ok(true);
             }
             next
         } else {
             let Some(last) = &self.last else { return Ok(false) };
-            let last = last.metadata().doing("look at", &path)?.ino();
+            let last = last.metadata().doing("inspect", &path)?.ino();
             if last == meta.ino() {
                 return Ok(false);
             }

@@ -22,7 +22,7 @@ use crate::model::service::{Labels, Mount, MountKind, Propagation};
 /// Mount point of the init process for `--init`.
 pub(super) const INIT_PATH: &str = "/sbin/docker-init";
 
-/// One mount of the bundle besides Docker's own.
+/// One mount of the bundle besides Docker's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BindMount {
     pub(super) target: String,
@@ -266,7 +266,7 @@ fn prepare_source(source: &str, create: bool) -> Result<(), RuntimeError> {
                 let why = format!("bind source path does not exist: {}", path.display());
                 Err(invalid("bind", why))
             }
-            Err(errno) => Err(errno).doing("look at the bind source", &path),
+            Err(errno) => Err(errno).doing("inspect the bind source", &path),
         }
     })
 }

@@ -58,12 +58,12 @@ pub(super) fn mount_root(
 
 /// Creates a directory unless it exists.
 pub(super) fn make_dir(dir: &Path, mode: u32) -> Result<(), RuntimeError> {
-    std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir).doing("make the folder", dir)
+    std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir).doing("create the directory", dir)
 }
 
 fn link(to: &Path, at: &Path) -> Result<(), RuntimeError> {
     unless_absent(std::fs::remove_file(at)).doing("remove", at)?;
-    symlink(to, at).doing("make the link", at)
+    symlink(to, at).doing("create the symlink", at)
 }
 
 /// Mounts with `dir` as the working directory of the mounting thread only.
@@ -83,8 +83,8 @@ fn mount_in(dir: &Path, target: &Path, options: &str) -> Result<(), RuntimeError
 pub(super) fn is_mounted(path: &Path) -> Result<bool, RuntimeError> {
     use std::os::unix::fs::MetadataExt;
     let parent = path.parent().unwrap_or(Path::new("/"));
-    let own = std::fs::symlink_metadata(path).doing("look at", path)?;
-    let other = std::fs::symlink_metadata(parent).doing("look at", parent)?;
+    let own = std::fs::symlink_metadata(path).doing("inspect", path)?;
+    let other = std::fs::symlink_metadata(parent).doing("inspect", parent)?;
     Ok(own.dev() != other.dev())
 }
 

@@ -190,7 +190,7 @@ impl Runtime {
             hit(Point::ContainerShimStarted);
         }
         let client = self.connect(&places)?.ok_or_else(|| {
-            RuntimeError::Shim("ended before it created the container".to_owned())
+            RuntimeError::Shim("exited before it created the container".to_owned())
         })?;
         client.hello()?;
         let made =
@@ -206,7 +206,7 @@ impl Runtime {
                 self.watcher.watch(task, client);
                 Ok(())
             }
-            None => Err(RuntimeError::Shim("ended before it created the container".to_owned())),
+            None => Err(RuntimeError::Shim("exited before it created the container".to_owned())),
         }
     }
 
@@ -232,12 +232,12 @@ impl Runtime {
             .doing("run the shim", &self.config.exe)?;
         let mut said = String::new();
         if let Some(mut out) = child.stdout.take() {
-            out.read_to_string(&mut said).doing("hear the shim", &self.config.exe)?;
+            out.read_to_string(&mut said).doing("read from the shim", &self.config.exe)?;
         }
         child.wait().doing("wait for the shim", &self.config.exe)?;
         match said.as_str() {
             "ready" => Ok(()),
-            "" => Err(RuntimeError::Shim("ended while it was starting".to_owned())),
+            "" => Err(RuntimeError::Shim("exited during startup".to_owned())),
             text => Err(RuntimeError::Shim(format!("did not start: {text}"))),
         }
     }
@@ -254,7 +254,7 @@ impl Runtime {
                 return Ok(None);
             }
             if Instant::now() >= until {
-                return Err(RuntimeError::Shim("does not take connections".to_owned()));
+                return Err(RuntimeError::Shim("does not accept connections".to_owned()));
             }
             nix::poll::poll(&mut [], 5u16).doing("wait for the shim in", &places.exec)?;
         }

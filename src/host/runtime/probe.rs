@@ -35,7 +35,7 @@ const CGROUP: &str = "probe";
 /// Output is truncated to this many bytes, as in Docker.
 const OUTPUT_BYTES_MAX: usize = 4_096;
 
-/// What runc's status is when it could not run the process, or a signal has ended runc.
+/// Exit code used if runc could not run the process or was killed by a signal.
 const NO_STATUS: i32 = 255;
 
 /// Docker's exit code for a process that did not start.
@@ -119,7 +119,7 @@ impl Runtime {
         let folder = self.places(task).exec.join("probe");
         unless_absent(std::fs::remove_dir_all(&folder)).doing("remove", &folder)?;
         // Do not recreate the parents, which are removed with the container.
-        std::fs::create_dir(&folder).doing("make", &folder)?;
+        std::fs::create_dir(&folder).doing("create", &folder)?;
         Ok(folder)
     }
 

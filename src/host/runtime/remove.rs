@@ -121,7 +121,7 @@ impl Runtime {
         let until = Instant::now() + SHIM_LIMIT;
         while has_shim(places)? {
             if Instant::now() >= until {
-                return Err(RuntimeError::Shim("does not end".to_owned()));
+                return Err(RuntimeError::Shim("does not exit".to_owned()));
             }
             nix::poll::poll(&mut [], 2u16).doing("wait for the shim in", &places.exec)?;
         }
@@ -137,7 +137,7 @@ impl Runtime {
         places: &TaskPaths,
     ) -> Result<(), RuntimeError> {
         let (shims, below) = shim_processes(places)?;
-        let runc_killed = kill_each(&below, "kill what the shim has started");
+        let runc_killed = kill_each(&below, "kill the shim's child processes");
         let container_killed = self.cgroups.kill(&task.to_string());
         kill_each(&shims, "kill the shim")?;
         runc_killed.and(container_killed)
@@ -193,7 +193,7 @@ fn kill_each(pids: &[Pid], doing: &'static str) -> Result<(), RuntimeError> {
     Ok(())
 }
 
-/// Unmounts the task's secrets and root file system, and removes the task's folder below the exec root.
+/// Unmounts the task's secrets and root file system, and removes its exec root directory.
 pub(super) fn remove_exec(places: &TaskPaths) -> Result<(), RuntimeError> {
     unmount(&places.files())?;
     let root = places.root();

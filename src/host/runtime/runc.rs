@@ -17,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 /// Major, minor and patch.
 type Number = (u32, u32, u32);
 
-/// The oldest that works: the one of Debian 12.
+/// The oldest supported version, as shipped in Debian 12.
 const OLDEST: Number = (1, 1, 5);
 const OLDEST_TEXT: &str = "1.1.5";
 
@@ -100,7 +100,7 @@ impl RuncVersion {
             None => "",
         };
         Some(format!(
-            "runc {} has known holes that let a container out ({}){unless}: upgrade runc",
+            "runc {} has known container escape vulnerabilities ({}){unless}: upgrade runc",
             self.text,
             names.join(", ")
         ))
@@ -115,7 +115,7 @@ impl Runc {
         let output = run(Command::new(path).arg("--version"), "runc --version", LIMIT)?;
         let text = String::from_utf8_lossy(&output.stdout);
         let version = RuncVersion::parse(&text).ok_or_else(|| {
-            RuntimeError::Runc(format!("{path:?} did not tell its version but: {}", text.trim()))
+            RuntimeError::Runc(format!("{path:?} printed an unrecognized version: {}", text.trim()))
         })?;
         if !version.is_supported() {
             return Err(RuntimeError::OldRunc { found: version.text, minimum: OLDEST_TEXT });
@@ -123,7 +123,7 @@ impl Runc {
         Ok(Self { path: path.to_owned(), root: root.to_owned(), version, limit: LIMIT })
     }
 
-    /// runc knows a container of this name.
+    /// Whether runc has state for this container.
     pub(super) fn knows(&self, id: &str) -> bool {
         self.root.join(id).exists()
     }

@@ -23,7 +23,7 @@ pub(super) struct ShimClient {
 }
 
 fn failed(doing: &str, err: impl std::fmt::Display) -> RuntimeError {
-    RuntimeError::Shim(format!("does not answer ({doing}: {err})"))
+    RuntimeError::Shim(format!("does not respond ({doing}: {err})"))
 }
 
 impl ShimClient {
@@ -33,14 +33,14 @@ impl ShimClient {
         let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
         let dir = match nix::fcntl::open(dir, flags, Mode::empty()) {
             Err(Errno::ENOENT) => return Ok(None),
-            other => other.map_err(|err| failed("open its folder", err))?,
+            other => other.map_err(|err| failed("open its directory", err))?,
         };
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let fd = socket(AddressFamily::Unix, SockType::SeqPacket, flags, None)
-            .map_err(|err| failed("make a socket", err))?;
+            .map_err(|err| failed("create a socket", err))?;
         // A socket address is limited to 107 bytes, so avoid including the exec root.
         let path = format!("/proc/self/fd/{}/shim.sock", dir.as_raw_fd());
-        let address = UnixAddr::new(path.as_str()).map_err(|err| failed("make an address", err))?;
+        let address = UnixAddr::new(path.as_str()).map_err(|err| failed("create the socket address", err))?;
         match connect(fd.as_raw_fd(), &address) {
             Ok(()) => Ok(Some(Self { fd })),
             Err(Errno::ENOENT | Errno::ECONNREFUSED | Errno::EAGAIN) => Ok(None),
@@ -100,7 +100,7 @@ impl ShimClient {
                 Received::Gone => return Ok(None),
                 Received::Late => {
                     return Err(RuntimeError::Shim(format!(
-                        "did not get on within {} s",
+                        "made no progress within {} s",
                         limit.as_secs()
                     )));
                 }
@@ -131,7 +131,7 @@ impl ShimClient {
 
 /// The result of `receive`.
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "lives on the stack for one turn")]
+#[allow(clippy::large_enum_variant, reason = "short-lived value on the stack")]
 pub(super) enum Received {
     Reply(Reply),
     Gone,
@@ -177,6 +177,6 @@ mod tests {
         client.hello().expect("not an error");
         let state = client.wait_state(Duration::from_secs(5), |_| true).expect("not an error");
         assert_eq!(state, None);
-        assert_eq!(client.ask(Request::Start, Duration::from_secs(5)).expect("told"), Answer::Gone);
+        assert_eq!(client.ask(Request::Start, Duration::from_secs(5)).expect("not an error"), Answer::Gone);
     }
 }

@@ -127,7 +127,7 @@ impl Runtime {
     /// As [`stop`](Self::stop).
     pub fn go_down(&self, task: TaskId) -> Result<bool, RuntimeError> {
         if let Err(err) = std::fs::write(self.places(task).went_down(), "") {
-            log::warn!("task {task} may count as ended after the next boot: {err}");
+            log::warn!("task {task} may count as exited after the next boot: {err}");
         }
         self.stop(task)
     }

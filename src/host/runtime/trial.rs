@@ -40,9 +40,9 @@ pub fn try_overlay(folder: &Path) -> Result<(), RuntimeError> {
 }
 
 fn mount_at(place: &Path, lower: &Path) -> Result<(), RuntimeError> {
-    unshare(CloneFlags::CLONE_NEWNS).doing("make a mount namespace for", place)?;
+    unshare(CloneFlags::CLONE_NEWNS).doing("create a mount namespace for", place)?;
     let flags = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
-    mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).doing("keep to itself", place)?;
+    mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).doing("make mounts private for", place)?;
     let [upper, work, links, root] =
         ["upper", "work", "links", "root"].map(|name| place.join(name));
     overlay::mount_root(&[lower.to_owned()], &upper, &work, &links, &root)

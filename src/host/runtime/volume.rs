@@ -131,7 +131,7 @@ pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
     let names = ledger::read(path, Kind::TASK_VOLUMES, LIST_VERSION).map_err(|err| {
         let why = chain::text(&err);
         RuntimeError::Volume(format!(
-            "it is not known which volumes are in use: {why}; ending that task clears this"
+            "cannot determine which volumes are in use: {why}; remove that task to fix this"
         ))
     })?;
     Ok(names.unwrap_or_default())
@@ -223,7 +223,7 @@ impl Volumes {
     /// All volumes in the order of their names.
     ///
     /// # Errors
-    /// When the folder cannot be read.
+    /// If the directory cannot be read.
     pub fn list(&self) -> Result<Vec<Volume>, RuntimeError> {
         let mut all = Vec::new();
         for entry in std::fs::read_dir(&self.root).doing("list the volumes in", &self.root)? {
@@ -353,7 +353,7 @@ impl Volumes {
         let about = About { labels: labels.clone(), created_us: wall(SystemTime::now()).0 };
         about.write(&early)?;
         let folder = self.root.join(name);
-        std::fs::rename(&early, &folder).doing("make the volume", &folder)?;
+        std::fs::rename(&early, &folder).doing("create the volume", &folder)?;
         if !options.is_empty() {
             // After a power cut, a task would create a plain volume in place of a lost one.
             HostDisk.sync_dir(&self.root).doing("sync", &self.root)?;

@@ -58,7 +58,7 @@ impl Watcher {
         let (events, receiver) = bounded(EVENTS_MAX);
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         let wake = EventFd::from_value_and_flags(0, flags)
-            .map_err(|source| RuntimeError::System { doing: "make an eventfd", source })?;
+            .map_err(|source| RuntimeError::System { doing: "create an eventfd", source })?;
         let (new, greet, wake) = (Shared::default(), Arc::default(), Arc::new(wake));
         let stop = Arc::default();
         let mut watch = Watch {
@@ -237,7 +237,7 @@ impl Watch {
                     return Next::Connected(client);
                 }
                 // The shim is exiting or hung.
-                log::debug!("the shim of task {task} took no new connection");
+                log::debug!("the shim of task {task} did not accept a new connection");
                 return Next::Later;
             }
             Ok(false) => {}
@@ -281,7 +281,7 @@ impl Watch {
     fn tell(&self, task: TaskId, exit: ExitRecord) {
         // Fails only if the receiver was dropped.
         if self.events.send_blocking(ExitEvent { task, exit }).is_err() {
-            log::debug!("nobody listens for the end of task {task}");
+            log::debug!("no receiver for the exit of task {task}");
         }
     }
 }

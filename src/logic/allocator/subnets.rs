@@ -120,7 +120,7 @@ pub fn holder(store: &Store, block: Subnet) -> Option<String> {
     };
     let of_task = |(address, task): (Subnet, &Task)| {
         let (address, id) = (address.base, task.id);
-        format!("{address} of task {id}, which is not gone yet although its network is")
+        format!("{address} of task {id}, which still holds it from a removed network")
     };
     let left = || left_over(store).find(|(address, _)| address.overlaps(block));
     let network = network.map(of_network).or_else(|| store.nodes().find_map(of_node));
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(holder("10.0.1.0/24").as_deref(), Some(route));
         let task = store.tasks().next().unwrap().id;
         let left =
-            format!("10.0.2.5 of task {task}, which is not gone yet although its network is");
+            format!("10.0.2.5 of task {task}, which still holds it from a removed network");
         assert_eq!(holder("10.0.2.0/24"), Some(left));
         assert_eq!(holder("10.0.3.0/24"), None);
         // A route that covers a whole pool does not block it, but other pools are preferred.

@@ -47,7 +47,7 @@ fn the_lowest_free_address_is_leased_until_none_is_left() {
     assert_eq!(all, [Some(2), Some(3), Some(4), Some(5), Some(6), None]);
     release(&mut store, 4);
     release(&mut store, 2);
-    assert_eq!(lease(&mut store, &network, 7), Some(3), "the lowest that was given back");
+    assert_eq!(lease(&mut store, &network, 7), Some(3), "the lowest released address");
     assert_eq!(lease(&mut store, &network, 8), Some(5));
     assert_eq!(lease(&mut store, &network, 9), None);
 }
@@ -110,15 +110,15 @@ fn a_task_has_an_address_on_each_of_its_networks() {
         let shown: Vec<(u128, u8)> = shown.collect();
         addresses(&store, &mut picker, &mut task)?;
         let again = task.addresses.iter().map(|it| (it.network.0.0, it.address.octets()[3]));
-        assert_eq!(again.collect::<Vec<_>>(), shown, "what it has stays");
+        assert_eq!(again.collect::<Vec<_>>(), shown, "existing addresses are preserved");
         Ok::<_, AddressError>(shown)
     };
     assert_eq!(give(vec![], &[]), Ok(vec![(2, 2)]));
     assert_eq!(give(vec![ingress(80, 80)], &[3]), Ok(vec![(1, 2), (3, 2)]));
-    assert_eq!(give(vec![], &[3, 3, 2]), Ok(vec![(2, 3), (3, 3)]), "one on each");
+    assert_eq!(give(vec![], &[3, 3, 2]), Ok(vec![(2, 3), (3, 3)]), "one per network");
     let missing = AddressError::NoNetwork(NetworkId::new(9));
     assert_eq!(give(vec![], &[9]), Err(missing));
-    assert_eq!(give(vec![], &[]), Ok(vec![(2, 4)]), "all of them or none");
+    assert_eq!(give(vec![], &[]), Ok(vec![(2, 4)]), "a failure consumes no address");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn service_gets_a_vip_per_network_unless_dnsrr() {
     use EndpointMode::{Dnsrr, Vip};
     assert_eq!(lease(&[], Vip), Ok(vec![]), "published ports need none");
     assert_eq!(lease(&[3], Vip), Ok(vec![(3, 2)]));
-    assert_eq!(lease(&[4, 3], Vip), Ok(vec![(4, 2), (3, 2)]), "what it has stays");
+    assert_eq!(lease(&[4, 3], Vip), Ok(vec![(4, 2), (3, 2)]), "existing addresses are preserved");
     assert_eq!(lease(&[4], Vip), Ok(vec![(4, 2)]));
     assert_eq!(lease(&[3, 4], Dnsrr), Ok(vec![]));
 }
@@ -292,7 +292,7 @@ fn addresses_come_from_the_networks_range_and_never_are_its_gateway() {
 #[test]
 fn a_service_keeps_its_own_ports() {
     let store = store(vec![holding(9, vec![ingress(80, 80), ingress(30_000, 81)])]);
-    assert_eq!(leased(&store, &[ingress(80, 80)], &[]), Ok(vec![80]), "its own are no conflict");
+    assert_eq!(leased(&store, &[ingress(80, 80)], &[]), Ok(vec![80]), "no self-conflict");
     assert_eq!(leased(&store, &[port(80, 80, PublishMode::Host)], &[]), Ok(vec![80]));
 }
 
@@ -405,7 +405,7 @@ proptest! {
                 let host = |(other, it): (ServiceId, &Port)| {
                     other != id && (it.published, it.protocol) == key
                 };
-                prop_assert!(!all().any(host), "{:?} is another's, too", key);
+                prop_assert!(!all().any(host), "{:?} is shared by two services", key);
             }
         }
     }

@@ -119,13 +119,13 @@ impl Lab {
         for (holder, Address { network, address }) in tasks.chain(vips) {
             let subnet = self.store.network(network).unwrap().subnet;
             let host = u32::from(address) - u32::from(subnet.base);
-            assert!((2..subnet.len() - 1).contains(&host), "{address} is nobody's to give");
+            assert!((2..subnet.len() - 1).contains(&host), "{address} is a reserved address");
             let other = holders.insert((network, address), holder);
             assert_eq!(other, None, "{address} has two holders");
             assert_eq!(self.store.lease(network, address), Some(holder));
         }
         let leased = (1..=NETWORKS).map(|id| self.leased(id).count()).sum::<usize>();
-        assert_eq!(leased, holders.len(), "the index knows a lease that nobody holds");
+        assert_eq!(leased, holders.len(), "the index has a lease without a holder");
         for task in self.store.tasks().filter(|task| task.status.state >= TaskState::Assigned) {
             for Address { network, address } in &task.addresses {
                 let holder = *self.held.entry((*network, *address)).or_insert(task.id);
@@ -159,7 +159,7 @@ impl Lab {
                 return;
             }
         }
-        panic!("the services do not come to rest");
+        panic!("reconciliation does not converge");
     }
 
     /// Changes up to `most` of a service's assigned tasks that match `is`.
@@ -266,7 +266,7 @@ proptest! {
         prop_assert_eq!(placed(&lab, 1), wanted.min(12));
         for task in lab.store.tasks().filter(|task| task.status.state == TaskState::New) {
             prop_assert_eq!(&task.status.err, "no address is free in network a");
-            prop_assert!(task.addresses.is_empty(), "all of them or none");
+            prop_assert!(task.addresses.is_empty(), "allocation must be all or nothing");
         }
         lab.happen(service(2, 1));
         let full = replicas >= 12;
@@ -275,7 +275,7 @@ proptest! {
         for event in [service(1, 1), Event::Stop(1)] {
             lab.happen(event);
         }
-        prop_assert!(!full || placed(&lab, 2) == 0, "ended is not let go of");
+        prop_assert!(!full || placed(&lab, 2) == 0, "exited tasks still hold addresses");
         lab.happen(Event::Clean(1));
         prop_assert_eq!(placed(&lab, 2), 1);
     }

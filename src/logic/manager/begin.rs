@@ -109,7 +109,7 @@ impl Manager {
         spec: ClusterSpec,
     ) -> Asked {
         let Some(old) = self.lead.planned.cluster() else {
-            return Err(CommandError::NotFound("the cluster has not begun yet".to_owned()));
+            return Err(CommandError::NotFound("the cluster is not initialized yet".to_owned()));
         };
         if old.meta.version != version {
             return Err(CommandError::OutOfSequence);

@@ -77,7 +77,7 @@ impl Lab {
                 lab.follow(id);
             }
         }
-        assert_eq!(lab.voters(), [7, 8, 9], "three managers have a vote");
+        assert_eq!(lab.voters(), [7, 8, 9], "all three managers are voters");
         lab
     }
 
@@ -96,7 +96,7 @@ impl Lab {
                 }
                 Output::Persist { ticket, write, .. } => {
                     let Write::Log { hard_state, entries, .. } = write else {
-                        unreachable!("nobody sends a snapshot")
+                        unreachable!("no snapshot is sent in this test")
                     };
                     self.hard_state = hard_state.unwrap_or(self.hard_state);
                     if let Some(first) = entries.first() {
@@ -185,7 +185,7 @@ fn force_new_cluster_continues_alone_in_a_new_epoch() {
     let mut lab = Lab::new();
     lab.now = Time(0) + Span::from_secs(60);
     lab.step(Input::Tick);
-    assert!(!lab.manager.is_leader(), "nobody answers");
+    assert!(!lab.manager.is_leader(), "the leader steps down without a quorum");
     lab.force();
     assert!(lab.manager.is_leader());
     assert_eq!(lab.voters(), [ME]);
@@ -195,13 +195,13 @@ fn force_new_cluster_continues_alone_in_a_new_epoch() {
         [Role::Manager, Role::Worker, Role::Worker]
     );
     let other = lab.manager.store().node(NodeId::new(8)).unwrap();
-    assert_eq!(other.manager, None, "nobody dials a manager that is none");
+    assert_eq!(other.manager, None, "a demoted node has no manager address");
     // It accepts writes, and the new epoch survives a restart.
     lab.step(Input::Command { request: RequestId::new(20), command: add(10) });
     assert!(lab.manager.store().node(NodeId::new(10)).is_some());
     lab.restart(lab.hard_state);
     assert_eq!((lab.voters()[0], lab.manager.raft.epoch()), (ME, 2));
-    assert_eq!(lab.stored_epoch(), 2, "all of it was committed before");
+    assert_eq!(lab.stored_epoch(), 2, "the epoch was committed before the restart");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn force_new_cluster_commits_in_flight_requests() {
     lab.force();
     let heard = |lab: &mut Lab| std::mem::take(&mut lab.replies);
     assert_eq!(heard(&mut lab), [(request, Err(CommandError::Unavailable))]);
-    let id = lab.manager.store().services().next().expect("it is committed").id;
+    let id = lab.manager.store().services().next().expect("the service is committed").id;
     lab.step(Input::Command { request, command });
     assert_eq!(heard(&mut lab), [(request, Ok(Some(id.0)))]);
 }
@@ -228,12 +228,12 @@ fn new_epoch_survives_a_crash_before_it_is_stored() {
     let forced = lab.log.iter().rposition(is_members).unwrap();
     lab.log.truncate(forced + 1);
     lab.restart(lab.hard_state);
-    assert_eq!((lab.stored_epoch(), lab.manager.raft.epoch()), (1, 2), "nobody hears of 1");
+    assert_eq!((lab.stored_epoch(), lab.manager.raft.epoch()), (1, 2), "Raft uses epoch 2");
     lab.step(Input::Tick);
     assert_eq!((lab.stored_epoch(), lab.manager.raft.epoch()), (2, 2));
     assert_eq!([lab.role(8), lab.role(9)], [Role::Worker, Role::Worker]);
     lab.restart(lab.hard_state);
-    assert_eq!(lab.manager.raft.epoch(), 2, "once is enough");
+    assert_eq!(lab.manager.raft.epoch(), 2, "a second restart keeps the epoch");
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn messages_from_the_old_epoch_are_ignored() {
     assert!(lab.manager.is_leader());
     assert_eq!((lab.manager.raft.term(), lab.manager.store().index()), (term, index));
     let told: Vec<u64> = lab.sent.iter().map(|(_, message)| message.epoch).collect();
-    assert!(told.iter().all(|epoch| *epoch == 2), "what it is told names the new epoch: {told:?}");
+    assert!(told.iter().all(|epoch| *epoch == 2), "responses carry the new epoch: {told:?}");
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn uncommitted_epoch_in_the_log_is_not_reused() {
     let commit = last.index;
     lab.restart(HardState { commit, ..lab.hard_state });
     assert_eq!(lab.stored_epoch(), 1);
-    assert_eq!(lab.manager.raft.epoch(), 5, "somebody may have heard of it");
+    assert_eq!(lab.manager.raft.epoch(), 5, "other nodes may have seen epoch 5");
     lab.force();
     assert_eq!((lab.manager.raft.epoch(), lab.stored_epoch()), (6, 6));
 }
@@ -314,7 +314,7 @@ fn workers_never_see_an_unpersisted_term() {
         }
     }
     terms.dedup();
-    assert_eq!(terms, [(1, 1), (2, 1), (3, 1)], "the manager's own term, and what it tells");
+    assert_eq!(terms, [(1, 1), (2, 1), (3, 1)], "(current term, term sent to the worker)");
 }
 
 #[test]
@@ -327,15 +327,15 @@ fn bootstrap_is_retried_after_a_full_disk() {
     assert!(!lab.manager.is_bootstrapped() && lab.log.is_empty());
     lab.full = false;
     lab.step(Input::Tick);
-    assert!(!lab.manager.is_bootstrapped(), "not at once");
+    assert!(!lab.manager.is_bootstrapped(), "the retry waits for the backoff");
     for _ in 0..10 {
-        lab.now = lab.manager.deadline().expect("it is tried again");
+        lab.now = lab.manager.deadline().expect("a retry is scheduled");
         lab.step(Input::Tick);
         if lab.manager.is_bootstrapped() {
             return;
         }
     }
-    panic!("it has not begun at {:?}", lab.now);
+    panic!("not bootstrapped at {:?}", lab.now);
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn forced_epoch_is_dropped_if_the_disk_is_full() {
     lab.full = true;
     lab.force();
     assert_eq!((lab.manager.is_leader(), lab.manager.raft.epoch()), (false, 1));
-    assert_eq!(lab.voters(), [7, 8, 9], "the others are still there");
+    assert_eq!(lab.voters(), [7, 8, 9], "the membership is unchanged");
     // The other managers return. Their entries must not be mistaken for the start of a new epoch.
     lab.full = false;
     let (last, term) = (lab.log.last().unwrap().clone(), lab.manager.raft.term() + 5);
@@ -356,7 +356,7 @@ fn forced_epoch_is_dropped_if_the_disk_is_full() {
     let body = Body::Append { previous_index, previous_term, entries, commit: last.index };
     let message = Message { epoch: 1, term, body };
     lab.step(Input::Peer { from: NodeId::new(8), message });
-    assert_eq!(lab.log.len() as u64, last.index + 2, "taken");
+    assert_eq!(lab.log.len() as u64, last.index + 2, "the entries are appended");
     assert_eq!(lab.manager.raft.epoch(), 1);
 }
 
@@ -421,7 +421,7 @@ fn joining_worker_waits_for_planned_entries_to_commit() {
     let command = Command::CreateService { spec: Box::new(spec) };
     lab.step(Input::Command { request: RequestId::new(30), command });
     let planned = lab.manager.lead.planned.index();
-    assert!(planned > lab.manager.store().index(), "it is in flight");
+    assert!(planned > lab.manager.store().index(), "the entry is in flight");
     let (node, description) = (NodeId::new(ME), NodeDescription::default());
     lab.step(Input::WorkerJoined { node, description, feature_level: 1 });
     assert_eq!(lab.assigned, []);

@@ -268,7 +268,7 @@ impl Manager {
         let limit = TASKS_PER_NODE_MAX.saturating_mul(nodes);
         if wanted > had && all.saturating_add(wanted) > limit {
             return Err(CommandError::Busy(format!(
-                "{wanted} replicas besides {all} of other services are more than the {limit} that \
+                "{wanted} replicas plus {all} of other services exceed the {limit} that \
                  {nodes} nodes can hold"
             )));
         }
@@ -298,9 +298,9 @@ impl Manager {
         let all = others.fold(wanted, |all, other| all.saturating_add(need(&other.spec)));
         if wanted > had && all > STATE_BYTES_MAX {
             return Err(CommandError::Busy(format!(
-                "the tasks of all services would take {} MiB of the managers' memory, which is more than \
-                 {} MiB; ask for fewer replicas, for less in each one's specification, or keep fewer \
-                 ended ones (--restart-max-attempts, --task-history-limit)",
+                "the tasks of all services would use {} MiB of manager memory, but the limit is \
+                 {} MiB; use fewer replicas or a smaller spec, or retain fewer \
+                 finished tasks (--restart-max-attempts, --task-history-limit)",
                 all >> 20,
                 STATE_BYTES_MAX >> 20
             )));
@@ -318,7 +318,7 @@ impl Manager {
         let all: usize = others.map(|other| other.spec.endpoint.ports.len()).sum();
         if wanted > had && all + wanted > LISTENERS_MAX {
             return Err(CommandError::Busy(format!(
-                "{wanted} published ports besides {all} of other services are more than the \
+                "{wanted} published ports plus {all} of other services exceed the \
                  {LISTENERS_MAX} that a node can listen on"
             )));
         }

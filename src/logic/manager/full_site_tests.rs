@@ -94,14 +94,14 @@ impl Site {
         let leads = |site: &Self| site.managers.iter().position(Manager::is_leader);
         while leads(self).is_none() {
             self.go_on(1);
-            assert!(self.now < Time(0) + Span::from_secs(300), "nobody leads");
+            assert!(self.now < Time(0) + Span::from_secs(300), "no leader was elected");
         }
         self.requests += 1;
         self.answers.clear();
         let request = RequestId::new(self.requests);
         self.step(leads(self).unwrap(), Input::Command { request, command });
         self.go_on(10);
-        self.answers.pop().expect("an answer")
+        self.answers.pop().expect("a reply")
     }
 }
 

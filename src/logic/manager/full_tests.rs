@@ -138,7 +138,7 @@ impl Lab {
     }
 
     fn told(&mut self, node: NodeId, id: TaskId, state: TaskState) {
-        let statuses = vec![(id, status(state, self.at().wall, "told"))];
+        let statuses = vec![(id, status(state, self.at().wall, "reported"))];
         self.step(Input::Report { node, report: Report { statuses, ..Report::default() } });
         self.now = self.now + Span::from_millis(100);
         self.step(Input::Tick);
@@ -245,7 +245,7 @@ fn routing_stops_before_the_failover_delay_is_over() {
 fn duplicate_task_is_stopped_on_a_full_disk() {
     let mut lab = Lab::new();
     lab.back_on_a_full_disk(Disk::Full);
-    assert_eq!(lab.wanted("web"), 1, "the reserve is there for that");
+    assert_eq!(lab.wanted("web"), 1, "stopping a duplicate uses the reserve");
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn rejected_write_is_not_retried_on_every_report() {
         lab.disk = Disk::Free;
         lab.now = lab.now + Span::from_secs(60);
         lab.step(Input::Tick);
-        assert_eq!([lab.wanted("web"), lab.wanted("db")], [1, 1], "all of it in the end");
+        assert_eq!([lab.wanted("web"), lab.wanted("db")], [1, 1], "both services converge");
     }
 }
 
@@ -270,7 +270,7 @@ fn rejected_write_resyncs_all_workers() {
     // The disk rejects the entry that adopts the successor.
     lab.step(Input::Report { node: AWAY, report: successor(&base) });
     assert!(lab.manager.store().task(base.id.successor(1)).is_none());
-    assert_eq!(lab.told_all, [NodeId::new(begin_tests::ME), AWAY], "so everybody begins anew");
+    assert_eq!(lab.told_all, [NodeId::new(begin_tests::ME), AWAY], "all workers resync");
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn node_that_joined_but_never_connected_is_removed() {
     assert_eq!(nodes(&lab), [me, AWAY, ghost]);
     lab.now = lab.now + Span(1);
     lab.step(Input::Tick);
-    assert_eq!(nodes(&lab), [me, AWAY], "one that has been here may come back at any time");
+    assert_eq!(nodes(&lab), [me, AWAY], "a node that has connected before is retained");
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn service_whose_tasks_exceed_the_state_limit_is_rejected() {
     assert!(create(10, "small", 1_000, 10));
     assert!(
         !create(11, "huge", 500, 50 << 10),
-        "100 MB of tasks, and as much again for each of their past"
+        "100 MB of tasks, plus 100 MB for each history entry"
     );
     assert!(create(12, "fewer", 20, 50 << 10));
 }
@@ -388,7 +388,7 @@ fn node_removal_revokes_its_certificate_atomically_on_a_full_disk() {
     let store = lab.manager.store();
     assert!(store.node(AWAY).is_none());
     let kept = store.resource_named(RESOURCE_KIND, RESOURCE_NAME).unwrap();
-    assert_eq!(kept.meta.version, index + 1, "no leader can come between");
+    assert_eq!(kept.meta.version, index + 1, "one entry holds both changes");
     assert_eq!(ClusterTrust::decode(&kept.payload).unwrap().removed, [AWAY]);
 }
 

@@ -64,7 +64,7 @@ pub enum Input {
         /// Last index that it would have held.
         index: u64,
     },
-    /// This process is to end in order: leadership goes to another manager, if there is one.
+    /// The process is shutting down. Leadership is transferred to another manager, if any.
     Stopping,
     /// A worker opened a session and needs its full assignments.
     WorkerJoined {
@@ -101,9 +101,9 @@ pub enum Input {
 pub struct Report {
     /// New statuses, oldest first.
     pub statuses: Vec<(TaskId, TaskStatus)>,
-    /// Ended tasks of which only log and exit record are left: their addresses are free again.
+    /// Exited tasks that retain only their log and exit record. Their addresses are released.
     pub cleaned: Vec<TaskId>,
-    /// Tasks of which nothing is left on the worker: their addresses are free again.
+    /// Tasks that the worker has fully removed. Their addresses are released.
     pub removed: Vec<TaskId>,
     /// Tasks that exited while the worker was disconnected, with the successors that it created.
     pub adopted: Vec<Adopted>,
@@ -183,7 +183,7 @@ pub struct Assignments {
     pub complete: bool,
     /// New or changed tasks.
     pub tasks: Vec<Arc<Task>>,
-    /// Tasks to be removed with everything they left.
+    /// Tasks to remove, including their logs and exit records.
     pub removed: Vec<TaskId>,
     /// Networks that its tasks are on.
     pub networks: Vec<Arc<Network>>,
@@ -224,7 +224,7 @@ pub enum Command {
         description: Box<NodeDescription>,
         /// The role that its join token grants.
         role: Role,
-        /// Address that others reach it at, host part only.
+        /// The node's advertised address, without a port.
         address: String,
         /// `host:port` of its manager, if it runs one.
         manager: Option<String>,
@@ -351,7 +351,7 @@ pub struct View {
     pub configs: Vec<Arc<payload::Config>>,
     /// Registry credentials ([`crate::model::registry_auth`]).
     pub registry_auths: Vec<Arc<Resource>>,
-    /// Tasks, statuses that are not yet logged included.
+    /// Tasks, including statuses that are not yet logged.
     pub tasks: Vec<Arc<Task>>,
     /// Where the data of each claimed volume is, by the volume's name.
     pub volumes: BTreeMap<String, VolumeRecord>,

@@ -13,7 +13,7 @@ use crate::logic::raft::io::{self as raft, Entry, Payload, Snapshot, Write};
 use crate::logic::store::{Applied, Feed, Store};
 
 /// Hint for log data that this release cannot decode.
-const NEWER: &str = "was it written by a newer skep? Install that one";
+const NEWER: &str = "if a newer skep wrote it, install that release";
 
 impl Manager {
     /// Feeds an input to Raft and handles its outputs.
@@ -175,7 +175,7 @@ impl Manager {
                 self.members = snapshot.members.clone();
                 (self.grown_bytes, self.state_bytes) = (0, snapshot.data.len() as u64);
                 self.set_epoch();
-                debug_assert_eq!(self.leads, Leads::No, "a leader takes no snapshot");
+                debug_assert_eq!(self.leads, Leads::No, "a leader never installs a snapshot");
                 self.stop_if_too_old(out);
             }
             Err(error) => {

@@ -110,16 +110,16 @@ fn level_rises_once_after_all_managers_support_it_for_the_window() {
     let mut lab = Lab::upgraded();
     lab.runs(8, 2);
     lab.pass(RAISE_AFTER + SECOND);
-    assert_eq!(lab.levels(), [1], "one has told nothing");
+    assert_eq!(lab.levels(), [1], "manager 9 has not reported a level");
     lab.runs(9, 1);
     lab.pass(RAISE_AFTER + SECOND);
-    assert_eq!(lab.levels(), [1], "one is of the release before");
+    assert_eq!(lab.levels(), [1], "manager 9 runs the old release");
     lab.runs(9, 2);
     lab.pass(ALMOST);
     lab.runs(8, 1);
     lab.runs(8, 2);
     lab.pass(ALMOST);
-    assert_eq!(lab.levels(), [1], "one went back and was upgraded once more");
+    assert_eq!(lab.levels(), [1], "a rollback restarts the window");
     lab.pass(SECOND + SECOND);
     assert_eq!(lab.levels(), [1, 2]);
     assert_eq!(lab.manager.feature_level(), 2);
@@ -271,7 +271,7 @@ fn advisory_fields_enter_the_store_only_after_the_level_rises() {
     let (role, address) = (Role::Worker, "10.0.0.10".to_owned());
     lab.execute(Command::AddNode { id: WORKER, description, role, address, manager: None })
         .unwrap();
-    assert_eq!([stored(&lab, 8), stored(&lab, 10)], [1, 1], "as the followers have it");
+    assert_eq!([stored(&lab, 8), stored(&lab, 10)], [1, 1], "same as on the followers");
     let entries = lab.log.len();
     lab.pass(SECOND);
     assert_eq!(lab.log.len(), entries, "the leader does not rewrite the descriptions");

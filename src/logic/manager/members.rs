@@ -159,7 +159,7 @@ mod tests {
         let learner = |id: u128| NodeId::new(id);
         let members = manager.raft.members();
         assert_eq!(members.learners.len() + members.voters.len(), MEMBERS_MAX);
-        assert!(!members.contains(learner(114)), "it waits");
+        assert!(!members.contains(learner(114)), "node 114 is over the limit");
         let node = manager.store().node(learner(100)).unwrap();
         let (version, spec) = (node.meta.version, NodeSpec::default());
         let command = Command::UpdateNode { id: learner(100), version, spec };

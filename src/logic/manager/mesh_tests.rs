@@ -58,7 +58,7 @@ impl Lab {
         self.told += out.len();
         for output in out {
             let Output::Mesh { node, update } = output else { panic!("{output:?}") };
-            self.known.get_mut(&node).expect("it has a session").take(update);
+            self.known.get_mut(&node).expect("the node has a session").take(update);
         }
     }
 
@@ -187,7 +187,7 @@ fn one_message_per_node_per_entry_and_none_without_changes() {
     assert_eq!(lab.told - before, 3);
     lab.flush();
     lab.write(put(fifty(TaskState::Running)));
-    assert_eq!(lab.told - before, 3, "what is written again is no news");
+    assert_eq!(lab.told - before, 3, "an unchanged record is not resent");
     // A node's tasks stop serving while it is down.
     let served = |lab: &Lab| {
         let facts = lab.known[&NodeId::new(3)].iter();

@@ -115,7 +115,7 @@ pub struct Manager {
     feed: Feed,
     /// Term of the entry that `committed` is at.
     committed_term: u64,
-    /// Bytes committed since the last snapshot was asked for.
+    /// Bytes committed since the last snapshot request.
     grown_bytes: u64,
     /// Bytes of the store in the last snapshot.
     state_bytes: u64,

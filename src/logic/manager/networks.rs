@@ -31,7 +31,7 @@ impl Manager {
             Some(subnet) => subnet,
             None => subnets::next(planned).ok_or_else(|| {
                 CommandError::Precondition(
-                    "the address pools of this swarm have no free block left; name one with --subnet"
+                    "the address pools of this swarm are exhausted; specify a subnet with --subnet"
                         .to_owned(),
                 )
             })?,

@@ -58,7 +58,7 @@ impl Lab {
         let request = RequestId::new(self.requests);
         let mut out = Vec::new();
         self.manager.step(NOW, Input::Command { request, command }, &mut out);
-        self.perform(out).expect("an answer").map_err(|error| error.to_string())
+        self.perform(out).expect("a reply").map_err(|error| error.to_string())
     }
 
     fn create(&mut self, wanted: NetworkSpec) -> Result<NetworkId, String> {

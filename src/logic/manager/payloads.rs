@@ -121,7 +121,7 @@ impl Manager {
     ) -> Asked {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(CommandError::Invalid(format!(
-                "a resource of {} bytes is not taken, the limit is {PAYLOAD_BYTES_MAX}",
+                "resource of {} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes",
                 payload.len()
             )));
         }
@@ -236,7 +236,7 @@ mod tests {
             Command::ReplaceResource { kind: kind(), name: name(), version, payload }
         };
         let stale = CommandError::OutOfSequence;
-        assert_eq!(ask(&mut manager, replace(1, 1)).unwrap_err(), stale, "there is none");
+        assert_eq!(ask(&mut manager, replace(1, 1)).unwrap_err(), stale, "no such resource");
         let set = Command::SetResource { kind: kind(), name: name(), payload: vec![1] };
         ask(&mut manager, set).unwrap();
         let held = |manager: &Manager| {

@@ -30,7 +30,7 @@ pub struct Config {
     pub cluster: ClusterId,
     /// Seed of its ids and jitter.
     pub seed: [u8; 32],
-    /// Reports of workers are gathered for this long before they are logged.
+    /// Worker reports are batched for this long before they are logged.
     pub report_batch: Span,
     /// Minimum log growth, in bytes, between snapshots.
     pub snapshot_after_bytes: u64,
@@ -65,7 +65,7 @@ impl Manager {
     /// Creates a manager from its recovered state, which is empty for a joining manager.
     ///
     /// # Errors
-    /// When the log holds what this release cannot read; the node must not go on.
+    /// If this release cannot read the log. The node must then stop.
     pub fn new(
         config: Config,
         mut recovered: raft::Recovered,

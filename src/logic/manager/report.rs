@@ -21,7 +21,7 @@ use crate::model::entry::Change;
 use crate::model::object::{Object, ObjectId};
 use crate::model::task::{Task, TaskState, TaskStatus};
 
-/// A state before running is logged after this long in it.
+/// Delay before a state that precedes `Running` is logged.
 pub(super) const EARLY_STATE_WAIT: Span = Span::from_secs(1);
 
 /// Maximum delay for logging a released address when no task is waiting.

@@ -2,7 +2,7 @@
 //! output.
 //!
 //! A line that begins with `> ` is a command, the lines after it are what it printed;
-//! `UPDATE_EXPECT=1` writes them anew. Commands (`S.N` is the newest wanted task of slot N, or
+//! `UPDATE_EXPECT=1` regenerates them. Commands (`S.N` is the newest desired task of slot N, or
 //! with `old S.N` the newest one that is to stop):
 //!
 //! ```text
@@ -13,7 +13,7 @@
 //! run all | run S.N | early S.N | prepared S.N | crash S.N (nothing is cleaned) | cleaned all
 //! fail S.N text | reject S.N text | exit S.N | stop S.N | gone all
 //! advance SECONDS | ps S | service S | full | space | restart | leases
-//! history LIMIT [stale|rebalance] (with an old version; with moves for the spread)
+//! history LIMIT [stale|rebalance] (with a stale version; with rebalancing enabled)
 //! ```
 
 use std::fmt::Write as _;
@@ -98,7 +98,7 @@ impl Lab {
             match output {
                 Output::Persist { ticket, write, .. } => {
                     let Write::Log { hard_state, entries, .. } = write else {
-                        unreachable!("nobody sends a snapshot")
+                        unreachable!("no snapshot is sent in this test")
                     };
                     writeln!(self.text, "persist {}", entries.len()).unwrap();
                     let reason = "no space left on device".to_owned();
@@ -130,7 +130,7 @@ impl Lab {
                 }
                 Output::Leader { .. } | Output::Mesh { .. } => {}
                 Output::Send { .. } | Output::Removed | Output::Broken { .. } => {
-                    panic!("one manager alone: {output:?}")
+                    panic!("unexpected for a single manager: {output:?}")
                 }
             }
         }
@@ -448,10 +448,10 @@ fn address_exhaustion_is_reported_and_freed_addresses_go_to_waiting_tasks() {
     let full = "no address is free in network ingress".to_owned();
     assert_eq!(state(&lab, "other"), (TaskState::New, full));
     assert_eq!(state(&lab, "inside"), (TaskState::Assigned, String::new()), "another network");
-    assert_eq!(lab.manager.deadline(), None, "it does not ask again and again");
+    assert_eq!(lab.manager.deadline(), None, "allocation is not polled");
     lab.run("crash web.1");
     lab.run("advance 6");
-    assert_eq!(state(&lab, "other").0, TaskState::New, "one that ended still holds its address");
+    assert_eq!(state(&lab, "other").0, TaskState::New, "an exited task still holds its address");
     lab.run("cleaned all");
     assert_eq!(state(&lab, "other"), (TaskState::Assigned, String::new()));
     let mut addresses: Vec<_> =
@@ -486,7 +486,7 @@ fn commands_are_refused_at_the_in_flight_limit() {
     }
     let ticket = step(&mut lab, Input::Tick);
     step(&mut lab, Input::Persisted { ticket });
-    let busy = "too many changes wait for the disk; try again in a moment";
+    let busy = "too many writes are waiting for the disk; try again in a moment";
     let refused = replies.iter().filter_map(|reply| reply.as_ref().err());
     let refused: Vec<String> = refused.map(ToString::to_string).collect();
     assert_eq!(refused, vec![busy; 1_200 - 1_024]);

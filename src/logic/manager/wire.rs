@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(
             decode_description(&before).unwrap(),
             (description, 1),
-            "of a release without one"
+            "a release without feature levels is at level 1"
         );
     }
 

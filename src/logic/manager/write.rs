@@ -27,8 +27,8 @@ pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;
 /// manager's own writes always fit.
 pub(super) const STATE_BYTES_MAX: u64 = SNAPSHOT_BYTES_MAX as u64 / 2;
 
-const TOO_MUCH: &str = "the cluster holds as much as its managers can keep; remove services, \
-    secrets or configs that are not needed any more";
+const TOO_MUCH: &str = "the cluster state has reached its size limit; remove services, \
+    secrets or configs that are no longer needed";
 
 impl Manager {
     /// Proposes a client's request. The reply is sent on commit.
@@ -200,7 +200,7 @@ pub(super) const LOSS_OF_QUORUM: &str = "rpc error: code = FailedPrecondition de
     member from the raft: this would result in a loss of quorum";
 
 fn busy() -> CommandError {
-    CommandError::Busy("too many changes wait for the disk; try again in a moment".to_owned())
+    CommandError::Busy("too many writes are waiting for the disk; try again in a moment".to_owned())
 }
 
 /// All service ids in the store, including removed services that still have tasks.

@@ -35,9 +35,9 @@ pub enum SlotKey {
 /// The service's tasks by slot, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
-    /// Without those that are to be removed.
+    /// Tasks that are not marked for removal.
     pub(super) held: BTreeMap<SlotKey, Vec<TaskId>>,
-    /// Those that are to be removed and have not ended.
+    /// Tasks that are marked for removal and have not exited.
     pub(super) leaving: BTreeMap<SlotKey, Vec<TaskId>>,
 }
 

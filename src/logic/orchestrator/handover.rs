@@ -27,7 +27,7 @@ pub(super) fn is_serving(draft: &Draft<'_>, task: &Task) -> bool {
         && (!draft.is_lost(task) || volumes::is_on_claimed_node(draft, task))
 }
 
-/// The tasks of the slot that are meant to run, and whose place `task` is to take.
+/// The slot's tasks that are desired to run and that `task` will replace.
 pub(super) fn predecessors(draft: &Draft<'_>, slot: &[TaskId], task: &Task) -> Vec<TaskId> {
     let precedes = |other: &Task| {
         let runs = other.is_active() && other.desired >= TaskState::Running;

@@ -158,7 +158,7 @@ fn a_service_on_a_network_has_a_virtual_address_and_its_tasks_one_each() {
     assert_eq!(given, [(1, 2), (1, 3), (2, 3), (2, 4)]);
     let version = service.meta.version;
     lab.look();
-    assert_eq!(lab.store.service(SERVICE).unwrap().meta.version, version, "nothing new");
+    assert_eq!(lab.store.service(SERVICE).unwrap().meta.version, version, "no rewrite");
 }
 
 #[test]
@@ -196,8 +196,8 @@ fn adoption_cannot_overwrite_other_tasks() {
     let chain = Chain {
         base: mine,
         status: None,
-        ended: vec![(other, status(TaskState::Failed, Wall(2), "told"))],
-        last: (mine.successor(2), status(TaskState::Running, Wall(3), "told")),
+        ended: vec![(other, status(TaskState::Failed, Wall(2), "reported"))],
+        last: (mine.successor(2), status(TaskState::Running, Wall(3), "reported")),
     };
     let mut rng = Rng::new(1);
     let mut draft =
@@ -206,5 +206,5 @@ fn adoption_cannot_overwrite_other_tasks() {
     let changes = draft.into_changes();
     lab.write(changes);
     assert!(lab.store.task(mine.successor(2)).is_some());
-    assert!(lab.store.task(other).unwrap().is_active(), "it runs elsewhere");
+    assert!(lab.store.task(other).unwrap().is_active(), "the other task stays active");
 }

@@ -11,7 +11,7 @@ use crate::logic::volumes::named_mounts;
 use crate::logic::{allocator, scheduler};
 use crate::model::task::{Task, TaskState};
 
-/// What a slot offers to its new task.
+/// Placement hints that a new task inherits from its slot.
 struct Slot {
     /// The node of the slot's previous task, if that left data in a volume there.
     home: Option<NodeId>,

@@ -12,14 +12,14 @@
 //!         parallelism=1 wait=5 monitor=5 action=pause|continue|rollback ratio=50 (%) order=start-first
 //!         back=pause|continue (action of a rollback) constraint=a==b max=1 arch=A memory=N gpu=N device=PATH port=N (of the node)
 //!         volume=NAME[:ro|:unpinned|:shareable|:nfs][,NAME…]
-//!         job=2/5 (at once/in all) mode=global-job disconnect=stop network=N|none
+//!         job=2/5 (concurrent/total) mode=global-job disconnect=stop network=N|none
 //! adopt N failed running (task N failed and its successor, made by its worker, runs)
 //! move N (to a better node)
 //! rollback | remove | forget (what is held in memory) | clock SECONDS (wall clock, ahead or back)
 //! workers SECONDS (how far their wall clocks are off)
 //! is N… starting|running|complete|failed|rejected|shutdown | hold N… failed (its address is not yet free)
 //! claim VOLUME NODE (of another service) | release VOLUME | has NODE VOLUME|- [remote] | level N
-//! prepare (all successors in an update) | run (all that are wanted) | stop (all that are to stop) | advance SECONDS | ps
+//! prepare (all successors in an update) | run (all desired tasks) | stop (all undesired tasks) | advance SECONDS | ps
 //! ```
 
 mod invariants;
@@ -58,7 +58,7 @@ pub(super) struct Lab {
     pub(super) complete: bool,
     /// Tasks that workers stopped on their own.
     dead: BTreeSet<TaskId>,
-    /// Since when nodes are down.
+    /// When each down node went down.
     down: BTreeMap<NodeId, Time>,
     rng: Rng,
     memory: Memory,
@@ -153,7 +153,7 @@ impl Lab {
                 return self.check();
             }
         }
-        panic!("the service does not come to rest: {}", self.text);
+        panic!("reconciliation does not converge: {}", self.text);
     }
 
     pub(super) fn hears(&self, task: &Task) -> bool {
@@ -298,7 +298,7 @@ impl Lab {
             "pause" => node.spec.availability = Availability::Pause,
             "drain" => node.spec.availability = Availability::Drain,
             "active" => {}
-            _ => panic!("a node cannot be {word}"),
+            _ => panic!("unknown node change {word}"),
         }
         self.put(Object::Node(Box::new(node)));
     }
@@ -320,7 +320,7 @@ impl Lab {
                 self.invariant_a_volume_has_one_writer_on_its_node(task);
             }
             let mut task = task.as_ref().clone();
-            task.status = ended(&task, status(state, now, "told"));
+            task.status = ended(&task, status(state, now, "reported"));
             if state.is_terminal() && !held {
                 task.addresses.clear();
             }
@@ -340,7 +340,7 @@ impl Lab {
                 self.text.insert_str(before, &at);
             }
         }
-        assert!(self.wake.is_none_or(|at| at > end), "a deadline that stays in the past");
+        assert!(self.wake.is_none_or(|at| at > end), "the wake-up time does not advance");
         self.now = end;
     }
 
@@ -351,7 +351,7 @@ impl Lab {
         match word {
             "nodes" => rest.split(' ').for_each(|name| self.node(name, "ready")),
             "node" => {
-                let (name, what) = rest.split_once(' ').expect("a node and what it is");
+                let (name, what) = rest.split_once(' ').expect("a node name and a change");
                 self.node(name, what);
             }
             "history" => {
@@ -435,7 +435,7 @@ impl Lab {
         let found = self.numbers.iter().find(|(_, it)| **it == number);
         let base = *found.expect("a task of that number").0;
         let now = self.now();
-        let mut states = words.map(|word| status(state(word), now.wall, "told"));
+        let mut states = words.map(|word| status(state(word), now.wall, "reported"));
         let status = states.next();
         let mut ended: Vec<_> =
             (1..).zip(states).map(|(n, status)| (base.successor(n), status)).collect();

@@ -325,7 +325,7 @@ fn catch_up(draft: &mut Draft<'_>, outdated: BTreeMap<SlotKey, Vec<TaskId>>) {
     }
 }
 
-/// The task that took the place of one that lost its node, or had to leave it.
+/// The replacement of a task that was lost or evicted from its node.
 fn moved(draft: &Draft<'_>, task: TaskId, slot: Option<&Vec<TaskId>>) -> Option<TaskId> {
     let stays = |task: &Task| ended_by_itself(task) || (task.is_active() && !draft.is_lost(task));
     if draft.task(task).is_some_and(stays) {

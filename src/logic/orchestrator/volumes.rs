@@ -29,7 +29,7 @@ pub(super) struct Location {
     pub(super) nodes: Vec<NodeId>,
 }
 
-/// Brings the service's claims up to date, and replaces tasks that run away from their data.
+/// Brings the service's claims up to date, and replaces tasks that are not on their data's node.
 pub(super) fn reconcile_claims(draft: &mut Draft<'_>) {
     let slots = draft.slots();
     for (key, ids) in &slots.held {
@@ -204,7 +204,7 @@ fn put_claim(draft: &mut Draft<'_>, name: &str, task: &Task) {
     record.claims.retain(|claim| claim.service != service);
     if record.claims.len() >= CLAIMS_MAX {
         let unused = record.claims.iter().position(|claim| claimant(draft, claim).is_none());
-        // Without room the service follows the other claims.
+        // If the record is full, the service follows the other claims.
         let Some(unused) = unused else { return };
         record.claims.remove(unused);
     }
@@ -283,7 +283,7 @@ fn holders(
     if let Some(claim) = own_claim(draft, name, task) {
         return Ok(vec![claim.node]);
     }
-    // Constraints place services that share a name apart.
+    // Constraints can separate services that use the same volume name.
     let constraints = &task.spec.placement.constraints;
     let allowed = |id: &NodeId| {
         draft.store.node(*id).map_or(constraints.is_empty(), |node| fulfils(node, constraints))

@@ -99,9 +99,9 @@ fn end(lab: &mut Lab, service: &str) {
     }
     lab.text.clear();
     lab.run("advance 10000");
-    assert_eq!(lab.text, "", "something is still to be done");
+    assert_eq!(lab.text, "", "the service has not converged");
     let left = lab.store.tasks().filter(|task| task.desired == TaskState::Remove).count();
-    assert_eq!(left, 0, "what was to be removed is there");
+    assert_eq!(left, 0, "tasks marked for removal remain");
 }
 
 /// Exactly `count` tasks run the newest spec.
@@ -123,7 +123,7 @@ fn invariant_history_is_bounded(lab: &Lab) {
         let node = task.node.filter(|_| lab.is_global());
         *slots.entry((task.slot, node)).or_insert(0) += 1;
     }
-    assert!(slots.values().all(|ended| *ended <= 2), "too much is kept: {slots:?}");
+    assert!(slots.values().all(|ended| *ended <= 2), "history exceeds the limit: {slots:?}");
 }
 
 fn lab(service: &str, events: Vec<Event>) -> Lab {

@@ -23,7 +23,7 @@ const SNAPSHOT_FRAME_BYTES_MAX: usize = STORE_SNAPSHOT_BYTES_MAX + MEMBERS_BYTES
 
 const _: () = assert!(
     SNAPSHOT_FRAME_BYTES_MAX + wire::HEADER_BYTES <= wire::SNAPSHOT_BYTES_MAX,
-    "what consensus takes fits on the disk"
+    "the largest Raft snapshot must fit the disk format"
 );
 
 /// The version that this release writes and reads, of every kind here.

@@ -1,7 +1,7 @@
 //! Elections: pre-votes, votes, timeouts (paper 5.2, 5.4.1; thesis 4.2.3, 9.6).
 //!
 //! **A possibly truncated log** may lack entries that its member acknowledged. That member's vote
-//! is flagged `doubtful` and counts only in a unanimous election, where the longest log wins and no
+//! is flagged as such and counts only in a unanimous election, where the longest log wins and no
 //! entry that survives on any disk is lost. A cluster therefore recovers from a full power loss
 //! without an operator, and such a member cannot help a shorter log win while another member is
 //! down.

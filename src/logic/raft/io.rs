@@ -111,7 +111,7 @@ pub enum Body {
         previous_index: u64,
         /// Its term.
         previous_term: u64,
-        /// Consecutive.
+        /// Entries with consecutive indexes.
         entries: Vec<Entry>,
         /// The leader's commit index.
         commit: u64,
@@ -214,7 +214,7 @@ pub enum Output {
     Send { to: NodeId, message: Message },
     /// Committed entries, each delivered once and in order.
     Committed {
-        /// Consecutive.
+        /// Entries with consecutive indexes.
         entries: Vec<Entry>,
     },
     /// The leader's snapshot is durable: replace the store with it.
@@ -255,7 +255,7 @@ pub enum Write {
     Log {
         /// Term, vote, commit, where they changed.
         hard_state: Option<HardState>,
-        /// Consecutive. If the first index already exists, it and all later entries are replaced.
+        /// Entries with consecutive indexes. If the first index already exists, it and all later entries are replaced.
         entries: Vec<Entry>,
         /// The entries that a truncation may have lost are restored ([`Recovered::doubt`]): clear
         /// the truncation marker.
@@ -277,22 +277,22 @@ pub enum ProposeError {
     #[error("this manager is not the leader")]
     NotLeader,
     /// Leadership is being handed over.
-    #[error("leadership is being handed over")]
+    #[error("a leadership transfer is in progress")]
     Transferring,
     /// Too many bytes are uncommitted.
-    #[error("too many changes wait to be committed")]
+    #[error("too many uncommitted changes")]
     Full,
     /// Larger than [`PROPOSAL_BYTES_MAX`].
     #[error("the change has {0} bytes, the limit is {PROPOSAL_BYTES_MAX}")]
     TooLarge(usize),
     /// Another membership change, or this leader's first entry, is uncommitted.
-    #[error("another change of the managers is under way")]
+    #[error("another change of the manager set is in progress")]
     ChangeUnderWay,
     /// The change would leave fewer reachable voters than a quorum.
-    #[error("the change may leave the managers without a majority")]
+    #[error("the change may leave the managers without a quorum")]
     QuorumLost,
     /// The member is unknown, already present, or not caught up.
-    #[error("there is nothing to be changed, or the member is not ready")]
+    #[error("the change has no effect, or the member has not caught up")]
     BadChange,
 }
 
@@ -378,7 +378,7 @@ pub struct Recovered {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
     /// Entries are not consecutive.
-    #[error("the log goes on at entry {found} instead of {wanted}")]
+    #[error("gap in the log: expected entry {wanted}, found {found}")]
     Gap {
         /// The expected index.
         wanted: u64,
@@ -386,7 +386,7 @@ pub enum RecoverError {
         found: u64,
     },
     /// An entry's term is lower than the one before it, or higher than the newest that was seen.
-    #[error("the log's entry {index} is of term {term}")]
+    #[error("log entry {index} has invalid term {term}")]
     Term {
         /// Its index.
         index: u64,

@@ -285,7 +285,7 @@ mod tests {
                 assert!(next.is_none_or(|next| next > 300), "more would fit");
                 let cut = log.tail(index.min(self.last()), 300);
                 assert!(cut >= self.base && log.bytes(cut, index) <= 300);
-                assert!(cut == self.base || log.bytes(cut - 1, index) > 300, "more may stay");
+                assert!(cut == self.base || log.bytes(cut - 1, index) > 300, "more entries could be retained");
                 for term in 0..4 {
                     let slow = (self.base..=index.min(self.last()))
                         .rev()
@@ -301,7 +301,7 @@ mod tests {
         #[test]
         fn log_matches_reference_model(steps in proptest::collection::vec(step(), 0..30)) {
             let mut model = Model::default();
-            let mut log = Log::new(None, Vec::new(), 0).expect("nothing");
+            let mut log = Log::new(None, Vec::new(), 0).expect("an empty log");
             for step in steps {
                 let span = model.last() - model.base + 1;
                 match step {

@@ -338,7 +338,7 @@ impl Raft {
 
     /// Truncates the log after `through`.
     fn truncate(&mut self, through: u64) {
-        assert!(through >= self.commit, "invariant: what is committed is never cut");
+        assert!(through >= self.commit, "invariant: committed entries are never truncated");
         self.log.truncate(through);
         self.writes.truncate(through);
         self.follow.truncate(through);

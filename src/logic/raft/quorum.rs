@@ -38,7 +38,7 @@ mod tests {
     fn quorum_sizes() {
         let table: Vec<usize> = (0..8).map(majority).collect();
         assert_eq!(table, [1, 1, 2, 2, 3, 3, 4, 4]);
-        assert!(!reached(&voters(0), |_| true), "nobody decides nothing");
+        assert!(!reached(&voters(0), |_| true), "an empty set has no quorum");
         assert_eq!(median(&voters(0), |_| 7), 0);
     }
 

@@ -138,7 +138,7 @@ mod tests {
         writes.truncate(5);
         let new = writes.put(Time(2), 6, hard, false);
         writes.persisted(old);
-        assert_eq!((writes.durable(), writes.queued()), (5, 6), "6 and 7 are others by now");
+        assert_eq!((writes.durable(), writes.queued()), (5, 6), "6 and 7 were replaced");
         writes.persisted(new);
         assert_eq!(writes.durable(), 6);
     }
@@ -152,7 +152,7 @@ mod tests {
         assert!(writes.is_healing());
         assert_eq!(writes.stalled_for(Time(8)), Span(7));
         assert!(writes.refused(second));
-        assert!(!writes.refused(second), "nothing from there on is on its way");
+        assert!(!writes.refused(second), "the write is no longer in flight");
         assert_eq!((writes.queued(), writes.queued_hard()), (2, hard(2)));
         assert!(!writes.is_healing());
         writes.persisted(first);

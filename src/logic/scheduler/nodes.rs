@@ -2,7 +2,7 @@
 //!
 //! **Invariants:** applying [`Nodes::note`] to each effect in order gives the same table as
 //! [`Nodes::new`], except for failures, which a new leader knows only from tasks still in the
-//! store. Noting an effect twice changes nothing.
+//! store. Applying an effect twice changes nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

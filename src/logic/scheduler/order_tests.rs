@@ -157,7 +157,7 @@ fn a_node_where_the_service_failed_often_goes_last_for_a_while() {
         later.addresses.clear();
         nodes.note(&Effect::Task(Arc::new(later)));
     }
-    assert_eq!(choose(&nodes, NOW), Ok(1), "what is written of a failed task later is no failure");
+    assert_eq!(choose(&nodes, NOW), Ok(1), "rewriting a failed task does not count again");
     let nodes = table(count, |_| {});
     assert_eq!(choose(&nodes, Wall(NOW.0 + FAILURES_WINDOW.0 - 1)), Ok(2));
     assert_eq!(choose(&nodes, Wall(NOW.0 + FAILURES_WINDOW.0)), Ok(1));

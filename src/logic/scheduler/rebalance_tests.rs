@@ -276,7 +276,7 @@ proptest! {
         let mut moves = 0;
         while let Some(id) = lab.moves() {
             moves += 1;
-            prop_assert!(moves <= on.len(), "moved to and fro");
+            prop_assert!(moves <= on.len(), "rebalancing oscillates");
             let mut task = lab.store.task(TaskId::new(id)).unwrap().as_ref().clone();
             task.node = None;
             let nodes = lab.nodes.clone();

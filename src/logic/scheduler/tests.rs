@@ -248,7 +248,7 @@ fn named_resources_are_assigned_exclusively() {
     assert!(lab(&holder).give(&task).is_ok());
     holder.status.state = TaskState::Failed;
     gpus(&mut task, "gpu", 3);
-    assert!(lab(&holder).give(&task).is_ok(), "released when it has ended");
+    assert!(lab(&holder).give(&task).is_ok(), "released after the task exits");
 
     // A task placed by an older release has no assigned resources, so its reservation counts.
     let mut old = placed(2, 1);
@@ -369,7 +369,7 @@ fn reservations_are_held_until_the_task_terminates() {
         [host_port(80, Protocol::Udp), host_port(81, Protocol::Tcp), host_port(0, Protocol::Tcp)]
     {
         task.ports = vec![port];
-        assert_eq!(lab.place(&task), Ok(1), "the rest is there");
+        assert_eq!(lab.place(&task), Ok(1), "spare capacity is usable");
     }
     task.ports = vec![host_port(80, Protocol::Tcp)];
     let text = "no suitable node (host-mode port already in use on 1 node)";
@@ -383,7 +383,7 @@ fn max_replicas_and_per_node_task_limit_are_enforced() {
     let mut stops = placed(1, 1);
     stops.desired = TaskState::Shutdown;
     let lab = Lab::new(vec![node(1)], vec![placed(1, 1), placed(2, 1), stops]);
-    assert_eq!(lab.place(&task), Ok(1), "another service's and one that is to stop do not count");
+    assert_eq!(lab.place(&task), Ok(1), "other services and stopping tasks do not count");
     let lab = Lab::new(vec![node(1)], vec![placed(1, 1), placed(1, 1)]);
     let text = "no suitable node (max replicas per node limit exceed)";
     assert_eq!(lab.place(&task), Err(text.to_owned()));

@@ -31,7 +31,7 @@ pub struct Event {
 
 /// The requested events were evicted. The watcher must reread the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("changes are kept from after entry {floor} on")]
+#[error("changes up to entry {floor} are no longer retained")]
 pub struct Lagged {
     /// The oldest index that can still be requested.
     pub floor: u64,
@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(lab.since(1), Ok(vec![gone]));
         assert_eq!(lab.since(2), Ok(vec![gone]));
         assert_eq!(lab.since(3), Ok(Vec::new()));
-        assert_eq!(lab.since(9), Ok(Vec::new()), "it is ahead of this manager");
+        assert_eq!(lab.since(9), Ok(Vec::new()), "the watcher is ahead");
     }
 
     #[test]
@@ -185,9 +185,9 @@ mod tests {
             task.spec.container.env = vec!["x".repeat(1 << 20)];
             lab.write(vec![Change::Put(Object::Task(Box::new(task)))]);
         }
-        assert_eq!(lab.feed.events.len(), 3, "four of a MiB and a little are too many");
+        assert_eq!(lab.feed.events.len(), 3, "four events of over 1 MiB exceed the limit");
         lab.write(vec![put_config(9, FEED_PAYLOAD_BYTES_MAX)]);
-        assert_eq!(lab.feed.payload_bytes, FEED_PAYLOAD_BYTES_MAX, "what goes is counted off");
+        assert_eq!(lab.feed.payload_bytes, FEED_PAYLOAD_BYTES_MAX, "evicted bytes are subtracted");
     }
 
     #[test]
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(lab.since(0), Err(Lagged { floor: 1 }));
         assert_eq!(lab.since(1).map(|events| events.len()), Ok(2));
         lab.write(vec![put_config(4, FEED_PAYLOAD_BYTES_MAX + 1)]);
-        assert_eq!(lab.since(3), Err(Lagged { floor: 4 }), "larger than all that is kept");
+        assert_eq!(lab.since(3), Err(Lagged { floor: 4 }), "larger than the byte limit");
         assert_eq!((lab.feed.payload_bytes, lab.since(4)), (0, Ok(Vec::new())));
         lab.write(vec![put_config(5, 7)]);
         assert_eq!(lab.since(4), Ok(vec![(5, None, Some(5))]));

@@ -192,7 +192,7 @@ fn check_tables(store: &Store, model: &Model) {
     all.extend(store.configs().map(|it| ObjectId::Config(it.id)));
     all.extend(store.resources().map(|it| ObjectId::Resource(it.id)));
     all.sort_unstable();
-    assert_eq!(all, model.ids(|_| true), "nothing else is there");
+    assert_eq!(all, model.ids(|_| true), "the store has no other objects");
     assert_eq!(store.tasks_len(), model.tasks(|_| true).len());
 }
 

@@ -234,7 +234,7 @@ proptest! {
     #[test]
     fn arbitrary_input_is_validated_and_expanded_consistently(text in prop_oneof![pieces(), any::<String>()]) {
         let with = expanded(&text, &task());
-        prop_assert_eq!(with.is_ok(), expand(&text, None).is_ok(), "checked as it is expanded");
+        prop_assert_eq!(with.is_ok(), expand(&text, None).is_ok(), "validation matches expansion");
         if let Ok(result) = with {
             prop_assert!(result.len() <= EXPANDED_BYTES_MAX);
             // The task's values contain no braces, so nothing is expanded twice.

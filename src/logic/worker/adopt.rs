@@ -59,7 +59,7 @@ impl Machine {
     /// Marks the task as terminated because a successor exists. Uses the recorded exit, if any.
     pub(super) fn supersede(&mut self, now: Now) {
         self.end_as_recorded();
-        let err = "its end was not recorded".to_owned();
+        let err = "exit status was not recorded".to_owned();
         self.set(TaskState::Failed, now.wall, "started", err);
     }
 

@@ -20,7 +20,7 @@ use crate::model::task::{Task, TaskState};
 /// Keys in one request; the others follow in later ones.
 const REQUEST_KEYS_MAX: usize = 1_024;
 
-/// What the worker holds.
+/// In-memory cache of secrets, configs and registry credentials.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     held: Contents,

@@ -1,7 +1,7 @@
 //! The state machine of one task on this node: its desired state, its state on the host and its
 //! reported status.
 //!
-//! It is independent of other tasks. The pure function [`next`](super::next::next) decides its next
+//! It is independent of other tasks. The pure function `next_step` decides its next
 //! action.
 //!
 //! **Invariant:** the reported state never moves backwards.

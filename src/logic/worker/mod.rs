@@ -284,7 +284,7 @@ impl Worker {
     }
 
     /// Stops all tasks after the node is removed from the cluster, since no session will request
-    /// it. Their leftovers are kept, because nobody has inspected them.
+    /// it. Their logs and exit records are kept for inspection.
     fn removed(&mut self, now: Now) {
         self.session.begin();
         self.hold = None;
@@ -362,7 +362,7 @@ impl Worker {
                 && machine.status.state >= TaskState::Running
                 && !machine.is_over()
             {
-                let err = "its folder on the node is gone".to_owned();
+                let err = "task directory is missing on the node".to_owned();
                 machine.set(TaskState::Failed, now.wall, "started", err);
             }
         }

@@ -4,13 +4,13 @@
 //! **Leases.** A task with on-disconnect=stop must be dead before the managers start a replacement,
 //! which they do [`LEASE`] + [`LEASE_MARGIN`](crate::model::task::LEASE_MARGIN) after their last
 //! contact with the node. The worker counts from when it *sent* the last request that the leader
-//! responded to, which is never later than the leader's starting point. Below, `heard` is that time
+//! responded to, which is never later than the leader's starting point. Below, `acked` is that time
 //! and `grace` is the task's grace period, capped at [`LEASE_GRACE_MAX`]:
 //!
 //! ```text
-//! heard + LEASE − grace   stop signal, without waiting for the proxy
-//! heard + LEASE           SIGKILL
-//! heard + LEASE + MARGIN  the managers may start another
+//! acked + LEASE − grace   stop signal, without waiting for the proxy
+//! acked + LEASE           SIGKILL
+//! acked + LEASE + MARGIN  the managers may start another
 //! ```
 //!
 //! The margin covers the kill itself and clock drift. A newly started daemon has had no contact, so
@@ -20,8 +20,8 @@
 //! worker published ([`Output::Lease`]). The worker publishes none until it has reached a leader.
 //!
 //! ```text
-//! heard + LEASE                      stop signal by the shim
-//! heard + LEASE + LEASE_GRACE_SHIM   SIGKILL by the shim
+//! acked + LEASE                      stop signal by the shim
+//! acked + LEASE + LEASE_GRACE_SHIM   SIGKILL by the shim
 //! ```
 //!
 //! Shims of earlier releases do not enforce leases. A task that a daemon finds running, and that

@@ -13,7 +13,7 @@ use crate::model::service::{
 };
 use crate::model::task::{Address, Task, TaskState};
 
-/// A network whose tasks reach each other.
+/// An overlay network for task-to-task traffic.
 const BACK: NetworkId = NetworkId::new(2);
 
 pub(super) fn shown(action: &Action) -> String {

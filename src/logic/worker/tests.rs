@@ -10,8 +10,8 @@
 //! ```text
 //! assign T desired=ready port=80 hostport=8080 link=eth0 open=1 net=9 grace=3 env=K=V state=orphaned slot=2 volume=NAME
 //!          health=INTERVAL,TIMEOUT,RETRIES[,START PERIOD] leased=1 restart=none|on-failure|any delay=5 attempts=3 window=60
-//! decided T key=value…          the same, not yet told to the worker
-//! all [T…]                     everything that is to be on the node, all tasks without names
+//! decided T key=value…          the same, but not yet sent to the worker
+//! all [T…]                     sends a complete assignment set (default: all tasks)
 //! removed T (no manager has it on this node) | fence [[EPOCH.]TERM.]INDEX (of the assignments that follow)
 //! adopt T                      the last report's chain becomes history, its newest is assigned
 //! lost                         | heard [alone]
@@ -19,10 +19,10 @@
 //! failed T text                | temporary T text | nostart T text (while it is prepared)
 //! exited T CODE [oom|lost|cut]  | applied N [PORT text]
 //! probed T CODE [text]|late|notrun
-//! told T PORT NODE | untold T   the leader tells that a task serves on a node (this is 7), or does no more
-//! links NAME=ADDRESS NAME=…     the machine's links
+//! told T PORT NODE | untold T   adds or removes a mesh record (the local node is 7)
+//! links NAME=ADDRESS NAME=…     sets the host's interfaces
 //! advance SECONDS              | deadline | shims (how long they let leased tasks run)
-//! restart T=none|created|running|exited:CODE[:cut] [rebooted]   with what was recorded
+//! restart T=none|created|running|exited:CODE[:cut] [rebooted]   restarts from the records
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,9 +180,9 @@ impl Lab {
                     writeln!(self.text, "keep fence {}.{}", fence.epoch, fence.term).unwrap();
                 }
                 Output::Routes { generation, table, left_out } => {
-                    assert!(generation > self.generation, "generations grow");
+                    assert!(generation > self.generation, "generations must increase");
                     let again = generation > 1 && table == self.table;
-                    assert!(!again, "a table is sent when it changed");
+                    assert!(!again, "an unchanged table was sent");
                     assert_eq!(left_out, None);
                     let shown: Vec<String> = table.listeners().map(route).collect();
                     writeln!(self.text, "routes {generation}: {}", shown.join(", ")).unwrap();
@@ -209,7 +209,7 @@ impl Lab {
             }
             self.text.push('\n');
             if let Some(task) = self.tasks.get_mut(&id) {
-                assert!(status.state >= task.status.state, "what is told only grows");
+                assert!(status.state >= task.status.state, "reported state moved backwards");
                 task.status = status;
             }
         }
@@ -227,7 +227,7 @@ impl Lab {
         }
         for id in report.cleaned {
             writeln!(self.text, "{}: address is free", name(id)).unwrap();
-            self.tasks.get_mut(&id).expect("a task that is known").addresses.clear();
+            self.tasks.get_mut(&id).expect("a stored task").addresses.clear();
         }
         for id in report.removed {
             writeln!(self.text, "{} is gone", name(id)).unwrap();
@@ -249,8 +249,8 @@ impl Lab {
     fn adopt(&mut self, base: TaskId) {
         let chain = self.chains[&base].clone();
         let mut ids = vec![base, chain.task.id];
-        let known = self.tasks.get_mut(&base).expect("a task that is known");
-        known.status = chain.status.expect("how it ended");
+        let known = self.tasks.get_mut(&base).expect("a stored task");
+        known.status = chain.status.expect("the base's final status");
         known.desired = TaskState::Shutdown;
         known.addresses.clear();
         for (id, status) in chain.ended {
@@ -282,7 +282,7 @@ impl Lab {
                 self.text.insert_str(before, &at);
             }
         }
-        panic!("the worker does not come to rest: {}", self.text);
+        panic!("the worker does not converge: {}", self.text);
     }
 
     fn restart(&mut self, words: &str) {
@@ -414,7 +414,7 @@ impl Lab {
             "heard" => {
                 let before = self.text.len();
                 self.step(Input::LeaderHeard { at: self.now, alone: rest == "alone" });
-                assert_eq!(self.text.len(), before, "a ping costs nothing");
+                assert_eq!(self.text.len(), before, "a ping must cause no output");
             }
             "did" => self.did(id(target), text),
             "failed" | "temporary" | "nostart" => {

@@ -43,7 +43,7 @@ impl World {
             (Action::Remember, _) => Outcome::Remembered,
             (_, Err(temporary)) => {
                 let starting = matches!(action, Action::Start { .. });
-                Outcome::Failed { err: "no luck".to_owned(), temporary, starting }
+                Outcome::Failed { err: "injected failure".to_owned(), temporary, starting }
             }
             (Action::Prepare(_), Ok(())) => {
                 folder.container = Container::Made;

@@ -110,7 +110,7 @@ impl World {
                 }
                 Output::Routes { generation, table, left_out } => {
                     assert_eq!(left_out, None);
-                    assert!(generation > self.generation, "generations grow");
+                    assert!(generation > self.generation, "generations must increase");
                     (self.generation, self.table) = (generation, table.len());
                     for backend in table.listeners().flat_map(|listener| &listener.backends) {
                         let serves = |folder: &Folder| {
@@ -122,7 +122,7 @@ impl World {
                         let Some((task, folder)) = found else {
                             panic!("{backend:?} does not run")
                         };
-                        assert!(!folder.sick, "connections for one that is unhealthy: {folder:#?}");
+                        assert!(!folder.sick, "unhealthy task in rotation: {folder:#?}");
                         let sent = self.sent.get(task);
                         assert!(sent.is_none_or(|it| *it <= TaskState::Running), "{folder:#?}");
                     }
@@ -135,7 +135,7 @@ impl World {
                 Output::KeepFence { fence } => assert!(fence.term <= 1, "{fence:?}"),
                 Output::Lease { until } => {
                     self.lease = until.expect("there are other managers");
-                    assert!(self.lease <= self.heard + LEASE, "longer than the worker's own");
+                    assert!(self.lease <= self.heard + LEASE, "shim lease outlasts the worker's");
                 }
             }
         }
@@ -165,7 +165,7 @@ impl World {
         }
         let sent = self.sent.get(&task).copied();
         let Some(folder) = self.folders.get_mut(&task) else {
-            assert!(matches!(action, Action::Remove), "{action:?} for what is gone");
+            assert!(matches!(action, Action::Remove), "{action:?} for a removed task");
             return;
         };
         assert!(folder.doing.is_none(), "two actions at once: {folder:#?} {action:?}");
@@ -182,7 +182,7 @@ impl World {
             Action::Clean | Action::Remove => container != Container::Running,
             Action::Remember => true,
         };
-        assert!(fits, "{action:?} does not fit {folder:#?}");
+        assert!(fits, "{action:?} is invalid for {folder:#?}");
         if matches!(action, Action::Start { .. }) && leased(&folder.record.task) {
             assert!(self.now < self.heard + LEASE, "a start without a lease: {folder:#?}");
             assert!(self.now < self.lease, "its shim would not start it: {folder:#?}");
@@ -229,13 +229,13 @@ impl World {
     }
 
     fn report(&mut self, report: Report) {
-        assert!(self.open, "a report that nobody hears: {report:#?}");
+        assert!(self.open, "report without a session: {report:#?}");
         for (id, status) in report.statuses {
             let Some(task) = self.tasks.get_mut(&id) else { continue };
             let before = task.status.state;
-            assert!(status.state >= before, "told {:?} after {before:?}", status.state);
+            assert!(status.state >= before, "reported {:?} after {before:?}", status.state);
             let dead = status.state.is_terminal();
-            assert!(!dead || status.pid == 0, "no process is left: {status:?}");
+            assert!(!dead || status.pid == 0, "terminal status with a pid: {status:?}");
             self.over.extend(dead.then_some(id));
             task.status = status;
         }
@@ -245,7 +245,7 @@ impl World {
             let held = self.folders.values().find(|folder| {
                 folder.network && task.addresses.contains(&network_of(&folder.record.task))
             });
-            assert!(held.is_none(), "an address is told to be free: {held:#?}");
+            assert!(held.is_none(), "address reported free while in use: {held:#?}");
         }
         for id in report.removed {
             self.tasks.remove(&id);
@@ -310,7 +310,7 @@ impl World {
         known.desired = known.desired.max(TaskState::Shutdown);
         let mut ids = vec![base];
         if adopt && wanted {
-            known.status = chain.status.expect("how it ended");
+            known.status = chain.status.expect("the base's final status");
             known.addresses.clear();
             for (id, status) in chain.ended {
                 let (desired, addresses) = (TaskState::Shutdown, Vec::new());
@@ -327,7 +327,7 @@ impl World {
     fn advance(&mut self, span: Span) {
         let end = self.now + span;
         while let Some(at) = self.worker.deadline().filter(|at| *at <= end) {
-            assert!(at > self.now || self.ticks < 3, "a deadline that has passed often");
+            assert!(at > self.now || self.ticks < 3, "the deadline does not advance");
             self.ticks = if at > self.now { 0 } else { self.ticks + 1 };
             self.now = self.now.max(at);
             self.step(Input::Tick);

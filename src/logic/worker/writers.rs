@@ -1,7 +1,7 @@
 //! Keeps a task from starting while the previous writer of its volume has not stopped.
 //!
-//! The leader orders the tasks of a slot, but it does not know of a container that it gave up while
-//! the node was away, and a recreated service has new slots.
+//! The leader orders the tasks of a slot, but it does not track a container that it abandoned while
+//! the node was down, and a recreated service has new slots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::base::id::TaskId;
 use crate::logic::volumes::named_mounts;
 use crate::model::task::Task;
 
-/// The tasks on this node that are no longer wanted, but may still write to a named volume. The
+/// The tasks on this node that are no longer desired, but may still write to a named volume. The
 /// flag says that the task's slot was removed.
 pub(super) struct LeavingWriters(Vec<(Arc<Task>, bool)>);
 

@@ -93,10 +93,10 @@ pub struct Gather {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadGather {
     /// A part is missing or belongs to another change.
-    #[error("part {0} of the routes came out of order")]
+    #[error("route update part {0} arrived out of order")]
     Order(u32),
     /// The delta's base is not the current version.
-    #[error("the routes are a delta to version {base}, version {have} is in force")]
+    #[error("route delta applies to version {base}, but the current version is {have}")]
     Base {
         /// The delta's base version.
         base: u64,
@@ -104,7 +104,7 @@ pub enum BadGather {
         have: u64,
     },
     /// An invalid route.
-    #[error("the routes hold one that is not legal")]
+    #[error("the route update contains an invalid route")]
     Route(#[source] BadRoute),
 }
 

@@ -128,7 +128,7 @@ fn hex(bytes: &[u8]) -> String {
 fn the_bytes_are_frozen() {
     let shown: Vec<String> = samples().iter().map(|m| hex(&m.encode().unwrap())).collect();
     let golden: Vec<&str> = GOLDEN.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(shown, golden, "a landed shape never changes; a change is a new version");
+    assert_eq!(shown, golden, "released formats must not change; add a new version");
     for message in samples() {
         assert_eq!(Message::decode(&message.encode().unwrap()), Ok(message));
     }
@@ -158,7 +158,7 @@ fn truncated_and_padded_packets_are_rejected() {
     for message in samples() {
         let packet = message.encode().unwrap();
         for end in 0..packet.len() {
-            assert!(Message::decode(&packet[..end]).is_err(), "{message:?} cut at {end}");
+            assert!(Message::decode(&packet[..end]).is_err(), "{message:?} truncated at {end}");
         }
         let mut longer = packet.clone();
         longer.push(0);

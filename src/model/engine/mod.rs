@@ -107,7 +107,7 @@ fn short<S: Serializer>(number: &f64, to: S) -> Result<S::Ok, S::Error> {
     // 2^53: above this, an `f64` cannot represent every integer.
     const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
     if number.fract() == 0.0 && number.abs() < WHOLE_MAX {
-        #[allow(clippy::cast_possible_truncation, reason = "the lines above")]
+        #[allow(clippy::cast_possible_truncation, reason = "range checked above")]
         return to.serialize_i64(*number as i64);
     }
     to.serialize_f64(*number)

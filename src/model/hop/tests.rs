@@ -48,7 +48,7 @@ fn the_bytes_are_frozen() {
     let mut shown: Vec<String> = samples().iter().map(|signal| hex(&signal.encode())).collect();
     shown.push(hex(&[&data_head(3)[..], b"abc"].concat()));
     let golden: Vec<&str> = GOLDEN.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(shown, golden, "a landed shape never changes; a change is a new version");
+    assert_eq!(shown, golden, "released formats must not change; add a new version");
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Measures gossip overhead and latency, with each member in its own process on a loopback address.
-//! `tests/bench/gossip.sh` runs it: `gossip run FOLDER ROUNDS SECONDS COUNT…`.
+//! `tests/bench/gossip.sh` runs it: `gossip run DIR ROUNDS SECONDS COUNT…`.
 
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "a benchmark acts on the machine and tells what it measured; what fails ends it"
+    reason = "benchmark: performs I/O, prints results and panics on errors"
 )]
 
 use std::collections::BTreeMap;
@@ -36,8 +36,8 @@ fn main() {
         ["member", folder, host] => member(Path::new(folder), host.parse().unwrap()),
         ["run", folder, rounds, seconds, ref counts @ ..] => {
             println!(
-                "| N | converged s | value spread s | heart stops s | dead seen s | rejoined s | \
-                 CPU % | datagrams/s | bytes/s | with heads | PSS KiB |\n|{}",
+                "| N | converged s | value spread s | last heartbeat s | dead seen s | rejoined s | \
+                 CPU % | datagrams/s | bytes/s | with headers | PSS KiB |\n|{}",
                 "---|".repeat(11)
             );
             for count in counts {
@@ -45,7 +45,7 @@ fn main() {
                 run(Path::new(folder), count.parse().unwrap(), rounds, seconds);
             }
         }
-        _ => panic!("usage: gossip run FOLDER ROUNDS SECONDS COUNT…"),
+        _ => panic!("usage: gossip run DIR ROUNDS SECONDS COUNT…"),
     }
 }
 
@@ -222,7 +222,7 @@ fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
     for host in 1..=count {
         cluster.start(host);
     }
-    let converged = cluster.wait("all see all", |it| it.all_see(|_, seen| seen.len() == others));
+    let converged = cluster.wait("membership did not converge", |it| it.all_see(|_, seen| seen.len() == others));
     // Measure idle cost before killing a member, because dead members are gossiped for a while.
     let measured: Vec<u8> = (1..count).collect();
     let snapshot = |cluster: &mut Cluster| -> Vec<(f64, f64, f64, f64)> {
@@ -250,7 +250,7 @@ fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
     for round in 0..rounds {
         let value = format!("v{round}");
         cluster.tell(1, &format!("set {value}"));
-        spread.push(cluster.wait("the value spreads", |it| {
+        spread.push(cluster.wait("the value did not spread", |it| {
             it.all_see(|host, seen| host == 1 || seen.get(&first) == Some(&value))
         }));
         let (mut child, _) = cluster.members.remove(&victim).unwrap();
@@ -259,12 +259,12 @@ fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
         child.wait().unwrap();
         cluster.seen.remove(&victim);
         dead.push(
-            cluster.wait("the death is seen", |it| it.all_see(|_, seen| !seen.contains_key(&name))),
+            cluster.wait("failure not detected", |it| it.all_see(|_, seen| !seen.contains_key(&name))),
         );
         let since = cluster.ask(1, &format!("heard {name}"), "heard ")[0] / 1_000.0;
         stopped.push((died.elapsed().as_secs_f64() - since).max(0.0));
         cluster.start(victim);
-        back.push(cluster.wait("it is back", |it| it.all_see(|_, seen| seen.len() == others)));
+        back.push(cluster.wait("no rejoin", |it| it.all_see(|_, seen| seen.len() == others)));
     }
     println!(
         "| {count} | {converged:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {datagrams:.1} | \

@@ -24,7 +24,7 @@ pub(crate) struct Cluster {
 /// Cumulative resource usage of the three processes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cost {
-    /// Time on a processor, in hundredths of a second.
+    /// CPU time, in hundredths of a second.
     pub(crate) ticks: u64,
     /// Bytes that went to the disk (`write_bytes` of `/proc/PID/io`), whole pages.
     pub(crate) disk_bytes: u64,
@@ -80,7 +80,7 @@ impl Cluster {
         let whole = |it: &SocketAddr| figures(*it).is_ok_and(|it| it.voters == 3);
         while !cluster.clients.iter().all(whole) {
             if Instant::now() > end {
-                return Err("the members of skep do not become three".to_owned());
+                return Err("timed out waiting for three skep voters".to_owned());
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -171,7 +171,7 @@ impl Drop for Cluster {
         for process in &mut self.processes {
             let killed = process.kill().and_then(|()| process.wait());
             if let Err(error) = killed {
-                eprintln!("cannot end process {}: {error}", process.id());
+                eprintln!("cannot kill process {}: {error}", process.id());
             }
         }
     }
@@ -191,7 +191,7 @@ fn number(text: &str) -> u64 {
     text.parse().unwrap_or(0)
 }
 
-/// The number behind a name at the start of a line.
+/// Parses the number after `name` on the line that starts with it.
 fn value(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|it| it.split_whitespace().next()).map_or(0, number)

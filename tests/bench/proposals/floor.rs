@@ -10,7 +10,7 @@ use std::sync::Barrier;
 use std::thread;
 use std::time::Instant;
 
-/// About what one put takes in the log.
+/// Approximate log size of one put.
 const APPEND_BYTES: usize = 512;
 
 /// Medians, in microseconds.
@@ -25,7 +25,7 @@ pub(crate) struct Floor {
     pub(crate) round_trip: u32,
 }
 
-/// Measures all of it in `dir`, `count` times each.
+/// Takes `count` samples of each measurement in `dir`.
 pub(crate) fn measure(dir: &Path, count: usize) -> Floor {
     Floor {
         alone: syncs(dir, 1, count, 0),

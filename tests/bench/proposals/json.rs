@@ -43,9 +43,9 @@ fn body(input: &[u8]) -> Result<Option<std::ops::Range<usize>>, String> {
         return Err(String::from_utf8_lossy(input).into_owned());
     }
     let length = answer.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
-    let length = length.ok_or("an answer without its length")?;
+    let length = length.ok_or("response without Content-Length")?;
     let length = std::str::from_utf8(length.value).ok().and_then(|it| it.parse::<usize>().ok());
-    let until = from + length.ok_or("an answer with an odd length")?;
+    let until = from + length.ok_or("invalid Content-Length")?;
     Ok((until <= input.len()).then_some(from..until))
 }
 

@@ -18,11 +18,11 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The client protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Way {
-    /// To a member of skep: [`wire`].
+    /// skep's benchmark protocol: [`wire`].
     Frames,
-    /// To etcd as its own clients do: gRPC.
+    /// etcd's native gRPC API.
     Grpc,
-    /// To etcd through its JSON gateway, connections kept.
+    /// etcd's JSON gateway, with keep-alive.
     Json,
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn run(way: Way, to: SocketAddr, count: usize, span: Duration) -> Res
         let wait = EpollTimeout::try_from(SILENCE_MAX).unwrap();
         let ready = epoll.wait(&mut events, wait).map_err(|e| text(&e))?;
         if ready == 0 {
-            return Err(text(&"no answer"));
+            return Err(text(&"timed out"));
         }
         for event in &events[..ready] {
             let client = &mut clients[usize::try_from(event.data()).unwrap()];

@@ -11,7 +11,7 @@
     clippy::unwrap_used,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a benchmark: it acts on the machine, and what fails there fails it"
+    reason = "benchmark: performs I/O, prints results and panics on errors"
 )]
 
 mod cluster;
@@ -123,7 +123,7 @@ fn measure(plan: &Plan) -> Result<(), String> {
     }
     report(&runs, &floors);
     for cluster in &clusters {
-        println!("{:?}: resident memory, now and at most: {}", cluster.ways()[0], memory(cluster)?);
+        println!("{:?}: resident memory, current and peak: {}", cluster.ways()[0], memory(cluster)?);
     }
     if !plan.idle.is_zero() {
         for cluster in &clusters {
@@ -139,7 +139,7 @@ fn run(cluster: &Cluster, way: Way, count: usize, span: Duration) -> Result<Run,
         let before = cluster.cost()?;
         match load::run(way, cluster.leader()?, count, span) {
             Ok(load) => break (load, cluster.cost()?.since(before)),
-            Err(error) if tries < TRIES_MAX => println!("done again: {error}"),
+            Err(error) if tries < TRIES_MAX => println!("retrying: {error}"),
             Err(error) => return Err(error),
         }
         tries += 1;
@@ -147,7 +147,7 @@ fn run(cluster: &Cluster, way: Way, count: usize, span: Duration) -> Result<Run,
     let Load { seconds, micros } = load;
     let puts = real(micros.len());
     if micros.is_empty() {
-        return Err(format!("{way:?}: not one put in {seconds} s"));
+        return Err(format!("{way:?}: no put completed in {seconds} s"));
     }
     // The cost includes the warm-up.
     let all = puts * 1.1;
@@ -183,7 +183,7 @@ fn report(runs: &BTreeMap<(usize, Way), Vec<Run>>, floors: &[floor::Floor]) {
         "\nmedians of {} rounds; CPU, bytes and fsyncs are those of all {MEMBERS} members for each put",
         floors.len()
     );
-    println!("clients  way      puts/s  p50 ms  p99 ms  CPU µs  disk bytes  log bytes  fsyncs");
+    println!("clients  proto    puts/s  p50 ms  p99 ms  CPU µs  disk bytes  log bytes  fsyncs");
     for ((count, way), runs) in runs {
         let of = |of: fn(&Run) -> f64| median(runs, of);
         println!(

@@ -231,13 +231,13 @@ impl Member {
         }
     }
 
-    /// Reads what is there and writes what could not be written before.
+    /// Flushes pending output and reads available input.
     fn serve(&mut self, token: u64) {
         let Some(mut link) = self.links.remove(&token) else { return };
         send(&mut link);
         loop {
             match link.stream.read(&mut self.buffer) {
-                Ok(0) => return assert!(matches!(link.who, Who::Client), "a member is gone"),
+                Ok(0) => return assert!(matches!(link.who, Who::Client), "a peer disconnected"),
                 Ok(count) => {
                     link.input.extend_from_slice(&self.buffer[..count]);
                     if count < self.buffer.len() {
@@ -321,7 +321,7 @@ impl Member {
                 }
                 Output::Leader { term, leader } => eprintln!("term {term}: leader {leader:?}"),
                 Output::Assign { .. } | Output::Mesh { .. } => {}
-                Output::Removed => panic!("this member was given up"),
+                Output::Removed => panic!("this member was removed"),
                 Output::Broken { reason } => panic!("{reason}"),
             }
         }
@@ -346,7 +346,7 @@ impl Member {
     }
 }
 
-/// Writes what the socket takes; the rest leaves when it is writable again.
+/// Writes pending output until the socket would block.
 fn send(link: &mut Link) {
     let mut sent = 0;
     while sent < link.output.len() {
@@ -362,7 +362,7 @@ fn send(link: &mut Link) {
     link.output.drain(..sent);
 }
 
-/// The first message, if it is whole.
+/// The first message, if it is complete.
 fn message(bytes: &[u8]) -> Option<&[u8]> {
     let (head, _rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
     let [.., a, b, c, d] = *head;
@@ -394,6 +394,6 @@ fn command(body: &[u8]) -> Option<Command> {
             })
         }
         wire::FIGURES => None,
-        other => panic!("nothing is known of question {other}"),
+        other => panic!("unknown request type {other}"),
     }
 }

@@ -55,7 +55,7 @@ pub(crate) fn put(out: &mut Vec<u8>, first: u8, rest: &[u8]) {
     out.extend_from_slice(rest);
 }
 
-/// The body of the first frame, if it is whole, and how many bytes the frame takes.
+/// The body of the first frame, if it is complete, and how many bytes the frame takes.
 pub(crate) fn take(bytes: &[u8]) -> Option<(&[u8], usize)> {
     let (head, rest) = bytes.split_first_chunk::<4>()?;
     let length = usize::try_from(u32::from_le_bytes(*head)).unwrap();
@@ -75,6 +75,6 @@ pub(crate) fn ask(stream: &mut TcpStream, first: u8, rest: &[u8]) -> Result<Vec<
     match body.split_first() {
         Some((&OK, rest)) => Ok(rest.to_vec()),
         Some((_, text)) => Err(String::from_utf8_lossy(text).into_owned()),
-        None => Err("an empty answer".to_owned()),
+        None => Err("empty response".to_owned()),
     }
 }

@@ -182,7 +182,7 @@ fn validation_errors_match_docker() {
         assert!(error.contains("29001 published ports are more than the 4096"), "{error}");
         assert!(docker.fails(&["service", "ls", "-f", "bogus=1"]).contains("'bogus'"));
         assert!(docker.fails(&["service", "rm", "nope"]).contains("nope"));
-        assert_eq!(docker.ok(&["service", "ls", "-q"]).lines().count(), 1, "nothing was changed");
+        assert_eq!(docker.ok(&["service", "ls", "-q"]).lines().count(), 1, "rejected requests must change nothing");
     });
 }
 

@@ -126,7 +126,7 @@ fn keep_alive_and_pipelining() {
         let answer = one_answer(&mut stream);
         assert!(answer.contains("Connection: keep-alive\r\n") && answer.ends_with("OK"));
     }
-    // Pipelined, the last with a body of its own; answers keep the order.
+    // Pipelined, the last with a body of its own; responses arrive in order.
     let text = b"GET /_ping HTTP/1.1\r\n\r\nGET /nope HTTP/1.1\r\n\r\n\
         POST /volumes/create HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: 16\r\n\r\n\
         {\"Name\":\"media\"}GET /_ping HTTP/1.1\r\nConnection: close\r\n\r\n";
@@ -285,7 +285,7 @@ fn trickled_headers_do_not_extend_the_timeout() {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) => panic!("{error}"),
         }
-        assert!(begun.elapsed() < PATIENCE, "it trickles on");
+        assert!(begun.elapsed() < PATIENCE, "the server did not time out");
         stream.write_all(&[*byte]).unwrap();
     }
 }
@@ -335,7 +335,7 @@ fn excess_connections_are_rejected_until_idle_ones_are_evicted() {
         if status(&until_closed(&mut stream)) == "200" && written.is_ok() {
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "no silent connection made room");
+        assert!(begun.elapsed() < PATIENCE, "no idle connection was evicted");
         std::thread::sleep(Duration::from_millis(20));
     }
     // The others still work.
@@ -383,7 +383,7 @@ fn followed_log_streams_until_the_client_disconnects() {
         served += followers.len();
         server.ping_works();
         drop(followers);
-        assert!(begun.elapsed() < PATIENCE, "followers that are gone stay");
+        assert!(begun.elapsed() < PATIENCE, "disconnected followers were not released");
     }
 }
 

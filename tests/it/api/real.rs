@@ -42,7 +42,7 @@ fn version_and_info_of_a_real_node() {
 
     create(&docker, &["-q", "--name", "web"]);
     let info = docker.run(&["info"]);
-    assert_eq!((info.code, &*info.err), (0, ""), "it warns of nothing");
+    assert_eq!((info.code, &*info.err), (0, ""), "unexpected warnings");
     for wanted in [
         " Containers: 1\n  Running: 1\n",
         " Images: 1\n",
@@ -56,7 +56,7 @@ fn version_and_info_of_a_real_node() {
     ] {
         assert!(info.out.contains(wanted), "{wanted:?} is missing in\n{}", info.out);
     }
-    assert!(!info.out.contains("(expected:"), "runc is as it should be:\n{}", info.out);
+    assert!(!info.out.contains("(expected:"), "runc version mismatch:\n{}", info.out);
     let root = docker.ok(&["info", "--format", "{{.DockerRootDir}} {{.Swarm.LocalNodeState}}"]);
     assert_eq!(root, format!("{} active\n", node.data_root().display()));
 }
@@ -120,7 +120,7 @@ fn attached_create_converges_and_serves_requests() {
     let id = lines.next().expect("an id");
     assert_eq!(id.len(), 25, "{out}");
     assert!(out.contains("overall progress: 2 out of 2 tasks\n"), "{out}");
-    let last = lines.next_back().expect("a verdict");
+    let last = lines.next_back().expect("a final line");
     assert!(last.starts_with("verify: Service ") && last.ends_with("converged"), "{out}");
     assert!(node.get("127.0.0.1:8080").is_some_and(|body| body.starts_with("Hello from ")));
 
@@ -143,7 +143,7 @@ fn attached_create_converges_and_serves_requests() {
         let cells = row(&table, 1, name);
         assert_eq!(cells[2..5], ["skep/hello:latest", &machine, "Running"], "{table}");
         assert!(cells[5].starts_with("Running ") && cells[5].ends_with(" ago"), "{table}");
-        assert_eq!(cells.len(), 6, "neither an error nor a port of its own:\n{table}");
+        assert_eq!(cells.len(), 6, "expected no error and no port:\n{table}");
     }
 
     let service = object(&docker, &["service", "inspect", "web"]);
@@ -199,7 +199,7 @@ fn a_service_is_scaled_updated_and_removed() {
     let old = row(&table, 4, "Shutdown");
     assert!(old[5].starts_with("Shutdown "), "{table}");
     let table = docker.ok(&["service", "ps", "web"]);
-    assert!(table.contains("  \\_ web.1  "), "history hangs below its slot:\n{table}");
+    assert!(table.contains("  \\_ web.1  "), "old tasks must be nested:\n{table}");
 
     let out = docker.ok(&["service", "rollback", "-d", "web"]);
     assert_eq!(out, "web\n");
@@ -314,6 +314,6 @@ fn real_node_rejects_invalid_requests() {
     }
     let table = docker.run(&["service", "ps", "web", "missing"]);
     assert_eq!((table.code, &*table.err), (1, "no such service: missing\n"));
-    assert_eq!(row(&table.out, 1, "web.1")[4], "Running", "what is there is shown all the same");
-    assert_eq!(docker.ok(&["service", "inspect", "web"]), before, "nothing was changed");
+    assert_eq!(row(&table.out, 1, "web.1")[4], "Running", "existing tasks are still listed");
+    assert_eq!(docker.ok(&["service", "inspect", "web"]), before, "the service changed");
 }

@@ -63,7 +63,7 @@ fn unsupported_features_return_501_with_their_name() {
         assert_eq!(status(&answer), "501", "{body}: {answer}");
         assert!(answer.contains(&format!("not implemented: {what}")), "{body}: {answer}");
     }
-    assert!(ask("GET", "/services", "").ends_with("[]\n"), "nothing was made");
+    assert!(ask("GET", "/services", "").ends_with("[]\n"), "no service may be created");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn custom_data_path_is_rejected() {
     for (call, body, what) in [
         ("init", r#"{"DataPathAddr":"eth1"}"#, "a data path address"),
         ("join", r#"{"DataPathAddr":"eth1"}"#, "a data path address"),
-        ("init", r#"{"DataPathPort":4790}"#, "another data path port"),
+        ("init", r#"{"DataPathPort":4790}"#, "a custom data path port"),
     ] {
         let answer = ask(&server, "POST", &format!("/swarm/{call}"), body);
         assert_eq!(status(&answer), "501", "{call} {body}: {answer}");

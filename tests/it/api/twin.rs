@@ -172,7 +172,7 @@ impl Engine for Twin {
     }
 
     fn join(&self, _request: JoinRequest) -> Result<Role, Failure> {
-        Err(Failure::Join("the twin joins nobody".to_owned()))
+        Err(Failure::Join("the fake engine cannot join".to_owned()))
     }
 
     fn tokens(&self) -> Result<Tokens, Failure> {
@@ -248,7 +248,7 @@ impl Engine for Twin {
     }
 
     fn query_volumes(&self, _names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
-        panic!("the twin is never a worker")
+        panic!("the fake engine is never a worker")
     }
 
     fn volume_create(
@@ -338,7 +338,7 @@ impl State {
                 }
                 Output::SaveSnapshot { .. } | Output::Leader { .. } | Output::Mesh { .. } => None,
                 Output::Send { .. } | Output::Removed | Output::Broken { .. } => {
-                    unreachable!("one manager alone")
+                    unreachable!("there is only one manager")
                 }
             };
             found = found.or(next);

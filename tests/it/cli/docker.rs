@@ -218,7 +218,7 @@ const OURS: &[(&str, i32, &str, &str)] = &[
         "node inspect --pretty -f x self",
         1,
         "--format is incompatible with human friendly format",
-        "Docker says so of services and ignores the format of nodes",
+        "Docker rejects this for services but ignores the format for nodes",
     ),
     (
         "service scale -d web",
@@ -233,21 +233,21 @@ const OURS: &[(&str, i32, &str, &str)] = &[
         "service create --replica 2 skep/hello",
         125,
         "Did you mean --replicas?",
-        "the nearest flag is told besides",
+        "skep also suggests the closest flag",
     ),
     ("service lss", 1, "Did you mean 'ls'?", "Docker 20 prints the help of the group"),
-    ("nope", 1, "skep: unknown command: skep nope", "in the words of Docker 28"),
+    ("nope", 1, "skep: unknown command: skep nope", "matches the wording of Docker 28"),
     (
         "service create -d --dns x skep/hello",
         125,
         "IP address is not correctly formatted: x",
-        "in the words of Docker 28",
+        "matches the wording of Docker 28",
     ),
     (
         "service create -d --network missing skep/hello",
         1,
         "network missing not found",
-        "in the words of Docker 28",
+        "matches the wording of Docker 28",
     ),
 ];
 

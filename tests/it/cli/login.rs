@@ -48,7 +48,7 @@ fn logins_are_shared_with_docker() {
     let metadata = fs::metadata(&file).unwrap();
     assert_eq!((metadata.mode() & 0o777, metadata.uid()), (0o600, 1234));
 
-    // With the login, the registry admits that it has no such image.
+    // With the login, the registry reports that the image does not exist.
     assert!(node.fails(&["pull", "127.0.0.1:5000/app"]).err.contains("manifest unknown"));
     let docker = Docker::on(&node);
     assert!(docker.ok(&["login", REGISTRY]).contains("Login Succeeded"));

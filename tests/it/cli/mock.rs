@@ -28,9 +28,9 @@ pub(super) struct Mock {
 pub(super) enum Answer {
     /// A status and a JSON body.
     Json(u16, String),
-    /// Bytes in chunks of three, then the end.
+    /// A chunked body, three bytes per chunk.
     Chunks(Vec<u8>),
-    /// These bytes and nothing else.
+    /// Raw bytes, with no HTTP framing added.
     Raw(Vec<u8>),
 }
 
@@ -67,7 +67,7 @@ impl Mock {
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a command and returns its formatted output.
     pub(super) fn run(&self, args: &[&str]) -> String {
         shown(&self.command(args).stdin(Stdio::null()).output().unwrap())
     }
@@ -116,7 +116,7 @@ pub(super) fn shown(output: &Output) -> String {
     text + &format!("[rc={}]\n", output.status.code().unwrap_or(-1))
 }
 
-/// The next request; none when the mock is to stop.
+/// Reads the next request. Returns `None` on the stop request.
 fn read_request(connection: &UnixStream) -> Option<Request> {
     let mut from = BufReader::new(connection.try_clone().unwrap());
     let mut head = String::new();
@@ -179,7 +179,7 @@ fn read_chunks(from: &mut impl BufRead, body: &mut Vec<u8>) {
     loop {
         let mut size = String::new();
         if from.read_line(&mut size).unwrap() == 0 {
-            // The client could not read what it was to send.
+            // The client aborted the upload.
             return;
         }
         let size = usize::from_str_radix(size.trim(), 16).unwrap();

@@ -208,7 +208,7 @@ fn create_pins_the_digest_or_warns() {
     assert!(text.contains("[stderr] image web:1 could not be accessed on a registry to record\n"));
     let asked = |text: &str| mock.seen().iter().any(|request| request.line.contains(text));
     assert_eq!(mock.run(&["service", "create", "-d", "skep/hello"]), format!("{ID}\n[rc=0]\n"));
-    assert!(!asked("distribution/skep"), "the image of the program itself is never pinned");
+    assert!(!asked("distribution/skep"), "the built-in image must not be pinned");
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn worker_restores_tasks_after_power_cut_without_a_manager() {
     cluster.nodes[0].stop_daemon();
     power_cut(&mut cluster.nodes[1]);
     cluster.nodes[1].start_daemon();
-    cluster.nodes[1].wait("it serves", || cluster.nodes[1].get("127.0.0.1:8080"));
+    cluster.nodes[1].wait("the task responds", || cluster.nodes[1].get("127.0.0.1:8080"));
 
     // Once reconnected, the managers receive the task status and change nothing.
     cluster.plug(1);

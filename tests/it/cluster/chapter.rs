@@ -19,7 +19,7 @@ const CREATE: [&str; 5] = ["service", "create", "--detach", "--name", "website"]
 
 const NGINX: &str = "nginx:alpine";
 
-/// How many tasks each node has, the most first.
+/// Returns the task count of each node, in descending order.
 fn spread(node: &Node, service: &str) -> Vec<usize> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for home in homes(node, service) {
@@ -32,7 +32,7 @@ fn spread(node: &Node, service: &str) -> Vec<usize> {
 
 /// Waits until `count` tasks run, one per slot and none on node `gone`.
 fn wait_elsewhere(node: &Node, service: &str, count: usize, gone: &str) {
-    node.wait(&format!("{count} run elsewhere"), || {
+    node.wait(&format!("{count} tasks run on the other nodes"), || {
         let homes = homes(node, service);
         (homes.len() == count && !homes.iter().any(|home| home == gone)).then_some(())
     });
@@ -53,7 +53,7 @@ fn containers(node: &Node, service: &str) -> BTreeSet<(String, u64, String)> {
     tasks
         .map(|task| {
             let pid = task["Status"]["ContainerStatus"]["PID"].as_u64().expect("a process");
-            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("process stat");
             // Field 22, counted after the process name, which may contain spaces.
             let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
             let started = after.split_whitespace().nth(19).unwrap_or_default().to_owned();
@@ -96,7 +96,7 @@ fn walkthrough_with_docker_cli_and_link_failure() {
     first.wait_running("website", 5);
     assert_eq!(spread(first, "website"), [2, 2, 1]);
     for node in &cluster.nodes {
-        let page = node.wait("it answers", || node.get("127.0.0.1:80"));
+        let page = node.wait("nginx responds", || node.get("127.0.0.1:80"));
         assert_eq!(page, "Welcome to nginx!\n");
     }
     let listed = docker.ok(&["service", "ls"]);
@@ -198,11 +198,11 @@ fn acknowledged_services_survive_a_leader_crash() {
             made
         });
         let count = |node: &Node| node.api("/services").as_array().map_or(0, Vec::len);
-        cluster.nodes[0].wait("some are made", || (count(&cluster.nodes[0]) > 2).then_some(()));
+        cluster.nodes[0].wait("some services exist", || (count(&cluster.nodes[0]) > 2).then_some(()));
         cluster.nodes[0].kill_daemon();
         let other = &cluster.nodes[2];
-        let then = other.wait("another one leads", || Some(count(other)).filter(|it| *it > 0));
-        other.wait("more are made", || (count(other) > then + 2).then_some(()));
+        let then = other.wait("a new leader", || Some(count(other)).filter(|it| *it > 0));
+        other.wait("more services are created", || (count(other) > then + 2).then_some(()));
         stop.store(true, Ordering::Release);
         writer.join().expect("the writer")
     });

@@ -75,7 +75,7 @@ fn each_of_five_tasks_on_three_nodes_has_its_share_of_3000_requests() {
     let tasks = tasks(first, 5);
     let all: BTreeSet<&String> = tasks.keys().collect();
     for (n, node) in cluster.nodes.iter().enumerate() {
-        node.wait("all answer there", || {
+        node.wait("every task responds through this node", || {
             let crowd = on(node, 1, || (0..5).map(|_| connect()).collect::<Vec<_>>()).remove(0);
             let seen: BTreeSet<_> = crowd.into_iter().flatten().flat_map(|it| who(&it)).collect();
             (seen.iter().collect::<BTreeSet<_>>() == all).then_some(())
@@ -83,7 +83,7 @@ fn each_of_five_tasks_on_three_nodes_has_its_share_of_3000_requests() {
         let home = cluster.id(n);
         let here: Vec<&String> = tasks.iter().filter(|it| *it.1 == home).map(|it| it.0).collect();
         let mut counts = BTreeMap::<String, usize>::new();
-        let alone = || (0..200).map(|_| who(&connect().expect("connected")).expect("an answer"));
+        let alone = || (0..200).map(|_| who(&connect().expect("connected")).expect("a response"));
         for name in on(node, 1, || alone().collect::<Vec<_>>()).remove(0) {
             *counts.entry(name).or_default() += 1;
         }
@@ -91,7 +91,7 @@ fn each_of_five_tasks_on_three_nodes_has_its_share_of_3000_requests() {
             let (has, share) = (counts.get(*name).copied().unwrap_or(0), 200 / here.len());
             assert!(
                 has.abs_diff(share) <= share / 5,
-                "alone on node {n}: {counts:?}, {here:?} are there"
+                "single client on node {n}: {counts:?}, local tasks: {here:?}"
             );
         }
     }
@@ -99,7 +99,7 @@ fn each_of_five_tasks_on_three_nodes_has_its_share_of_3000_requests() {
     let crowd = || {
         // Open all connections before closing any.
         let crowd: Vec<TcpStream> = (0..CROWD).map(|_| connect().expect("connected")).collect();
-        crowd.iter().map(|it| who(it).expect("an answer")).collect::<Vec<_>>()
+        crowd.iter().map(|it| who(it).expect("a response")).collect::<Vec<_>>()
     };
     for _ in 0..ROUNDS {
         for name in on(first, 1, crowd).remove(0) {
@@ -121,7 +121,7 @@ fn link_failure_fails_only_requests_the_node_had_accepted() {
     first.ok(&[&CREATE[..], &[&publish], &workers[..]].concat());
     let tasks = tasks(first, 4);
     let lost = cluster.id(1);
-    first.wait("it answers", || first.get(&format!("127.0.0.1:{PORT}")));
+    first.wait("the service responds", || first.get(&format!("127.0.0.1:{PORT}")));
     let [is_down, is_over] = [AtomicBool::new(false), AtomicBool::new(false)];
     // Counts responses from the lost node, failed requests, and failures that started after it was
     // Down.
@@ -138,7 +138,7 @@ fn link_failure_fails_only_requests_the_node_had_accepted() {
     };
     let counts = std::thread::scope(|scope| {
         let clients = scope.spawn(|| on(first, 12, client));
-        first.wait("it has accepted some", || (accepted(first, &lost) > 50).then_some(()));
+        first.wait("the node accepts streams", || (accepted(first, &lost) > 50).then_some(()));
         cluster.link(1, "down");
         let took = cluster.wait_state(0, 1, "down");
         is_down.store(true, Ordering::Release);
@@ -146,7 +146,7 @@ fn link_failure_fails_only_requests_the_node_had_accepted() {
         // Continue until requests stuck on the lost node have ended, plus a few more.
         let served = |node: usize| accepted(first, &cluster.id(node));
         let then = served(2);
-        first.wait("others answer", || (served(2) > then + 100).then_some(()));
+        first.wait("the other worker responds", || (served(2) > then + 100).then_some(()));
         is_over.store(true, Ordering::Release);
         clients.join().expect("the clients")
     });

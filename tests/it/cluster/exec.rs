@@ -41,7 +41,7 @@ fn fed(node: &Node, args: &[&str], input: Vec<u8>) -> (Vec<u8>, Said) {
     let mut stdin = child.stdin.take().expect("stdin");
     let writer = std::thread::spawn(move || stdin.write_all(&input));
     let output = child.wait_with_output().expect("skep");
-    writer.join().expect("writer").expect("all of it was taken");
+    writer.join().expect("writer").expect("write stdin");
     (output.stdout.clone(), Said::of(output))
 }
 
@@ -71,7 +71,7 @@ fn a_process_runs_in_a_container_of_any_node() {
         let sent: Vec<u8> = (0..3_000_000_u32).map(|n| (n / 7).to_le_bytes()[0]).collect();
         let (out, said) = fed(first, &[&task, "cat"], sent.clone());
         assert_eq!((out.len(), said.code), (sent.len(), 0), "{}", said.err);
-        assert!(out == sent, "what came back is not what was sent");
+        assert!(out == sent, "the output differs from the input");
         // A process that does not read all its input.
         let (out, said) = fed(first, &[&task, "head", "-c", "5"], b"hello world".to_vec());
         assert_eq!((out.as_slice(), said.code), (&b"hello"[..], 0), "{said:?}");
@@ -96,7 +96,7 @@ fn every_manager_finds_a_worker_that_listens_at_another_port() {
     idle(&cluster);
     let (task, _) = task_on(&cluster, 2);
     assert_eq!(first.ok(&["exec", &task, "echo", "found"]), "found");
-    second.wait("the follower has heard where it is", || {
+    second.wait("the follower learns the worker's port", || {
         (second.skep(&["exec", &task, "echo", "found"]).out == "found\n").then_some(())
     });
     second.ok(&["service", "logs", "idle"]);
@@ -113,10 +113,10 @@ fn disconnect_kills_only_its_process_and_detached_ones_survive() {
         child.args(["exec", &task, "sleep", "5251"]).stdin(Stdio::null());
         let mut child = child.spawn().expect("skep");
         let runs = || program("sleep 5251");
-        first.wait("it runs", runs);
+        first.wait("the process runs", runs);
         child.kill().expect("kill");
         child.wait().expect("wait");
-        first.wait("it was hung up", || runs().is_none().then_some(()));
+        first.wait("the process is killed", || runs().is_none().then_some(()));
 
         // The same when the unread data exceeds all windows and buffers.
         let endless = File::open("/dev/zero").expect("/dev/zero");
@@ -124,21 +124,21 @@ fn disconnect_kills_only_its_process_and_detached_ones_survive() {
         child.args(["exec", "-i", &task, "sleep", "5256"]).stdin(endless);
         let mut child = child.spawn().expect("skep");
         let runs = || program("sleep 5256");
-        first.wait("it runs", runs);
+        first.wait("the process runs", runs);
         child.kill().expect("kill");
         child.wait().expect("wait");
-        first.wait("it was hung up", || runs().is_none().then_some(()));
+        first.wait("the process is killed", || runs().is_none().then_some(()));
 
         first.ok(&["exec", "-d", &task, "sleep", "5252"]);
         let kept = || program("sleep 5252");
-        first.wait("it runs", kept);
-        assert_eq!(first.ok(&["exec", &task, "echo", "well"]), "well", "the container goes on");
+        first.wait("the process runs", kept);
+        assert_eq!(first.ok(&["exec", &task, "echo", "well"]), "well", "the container must keep running");
         first.ok(&["exec", &task, "kill", "-9", &inside(first, &task, "sleep 5252")]);
-        first.wait("it is over", || kept().is_none().then_some(()));
+        first.wait("the process exits", || kept().is_none().then_some(()));
     }
     let (task, name) = task_on(&cluster, 1);
     first.ok(&["service", "rm", "idle"]);
-    first.wait("it has ended", || {
+    first.wait("the container stops", || {
         let said = first.skep(&["exec", &task, "true"]);
         let known = said.err.contains(&format!("container {task} is not running"))
             || said.err.contains(&format!("No such container: {task}"));
@@ -205,12 +205,12 @@ fn a_terminal_of_a_container_on_another_node() {
             if terminal.shows("told\r\n").contains("40 111") {
                 break;
             }
-            assert!(Instant::now() < deadline, "the new size is not told");
+            assert!(Instant::now() < deadline, "the new size was not forwarded");
         }
         // Control keys reach the remote process, not the CLI.
         terminal.type_in("sleep 5260\r");
         terminal.shows("sleep 5260");
-        first.wait("it sleeps", || program("sleep 5260"));
+        first.wait("sleep runs", || program("sleep 5260"));
         terminal.type_in("\u{3}");
         terminal.type_in("exit 9\r");
         assert_eq!(terminal.code(), 9, "{program_of:?}");
@@ -223,7 +223,7 @@ fn a_terminal_of_a_container_on_another_node() {
     ] {
         let mut terminal = Terminal::new(first, &program_of, &args);
         let runs = || program(line);
-        first.wait("it sleeps", runs);
+        first.wait("sleep runs", runs);
         terminal.type_in("\u{10}\u{11}");
         terminal.shows("read escape sequence");
         assert_eq!(terminal.code(), 1, "{program_of:?}");
@@ -301,10 +301,10 @@ fn daemon_crash_kills_only_attached_processes() {
     assert!(!attached.wait().expect("skep").success());
     node.start_daemon();
     node.ok(&["exec", "idle.1", "sh", "-c", ">/go"]);
-    node.wait("the one on a terminal goes on", || program("sleep 5258"));
-    node.wait("one was hung up", || program("sleep 5255").is_none().then_some(()));
+    node.wait("the detached terminal process continues", || program("sleep 5258"));
+    node.wait("the attached process is killed", || program("sleep 5255").is_none().then_some(()));
     assert!(program("sleep 5254").is_some());
     assert_eq!(node.ok(&["exec", "idle.1", "echo", "again"]), "again");
     node.ok(&["service", "rm", "idle"]);
-    node.wait("it ends with its container", || program("sleep 5254").is_none().then_some(()));
+    node.wait("the process exits with its container", || program("sleep 5254").is_none().then_some(()));
 }

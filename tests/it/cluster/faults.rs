@@ -53,17 +53,17 @@ enum Fault {
     Deaf,
     /// Every host is isolated.
     All,
-    /// kill -9 of its daemon.
+    /// kill -9 of one daemon.
     Kill,
     /// kill -9 of all daemons at once.
     KillAll,
     /// The leader's daemon is paused.
     Stop,
-    /// Its clock is a day ahead, or a day behind.
+    /// A host's clock is a day ahead, or a day behind.
     Clock,
-    /// Its disk is full.
+    /// A host's disk is full.
     Disk,
-    /// All machines lose their power, and come back in any order.
+    /// All hosts lose power and restart in any order.
     Power,
 }
 
@@ -169,7 +169,7 @@ impl Trial {
             victim = self.leader().unwrap_or(victim);
             last = Duration::from_millis(1_000 + self.below(stop_max() - 1_000));
         }
-        eprintln!("{fault:?} of machine {victim} for {last:?}");
+        eprintln!("{fault:?} on host {victim} for {last:?}");
         match fault {
             Fault::Link => {
                 self.cut(&[victim], last, |cluster, n| cluster.link(n, "down"));
@@ -195,7 +195,7 @@ impl Trial {
                 } else {
                     self.cut(&[victim], last, |_, _| {});
                 }
-                kill(pid, Signal::SIGCONT).expect("go on");
+                kill(pid, Signal::SIGCONT).expect("resume");
             }
             Fault::Clock => {
                 let days = if self.below(2) == 0 { 1 } else { -1 };
@@ -230,7 +230,7 @@ impl Trial {
         self.whole();
     }
 
-    /// Machines are cut off for a while.
+    /// Isolates hosts for a while and records the partition.
     fn cut(&mut self, machines: &[usize], last: Duration, how: impl Fn(&Cluster, usize)) {
         let from = Instant::now();
         machines.iter().for_each(|n| how(&self.cluster, *n));
@@ -264,7 +264,7 @@ impl Trial {
     fn whole(&self) {
         let managers = self.managers();
         for node in self.cluster.nodes.iter().filter(|node| managers.contains(&node.socket())) {
-            node.wait(&format!("{} shows a whole swarm", node.netns), || {
+            node.wait(&format!("{} reports a recovered swarm", node.netns), || {
                 let nodes = ask(&node.socket(), &["node", "ls", "--format", "{{.Status}}"]);
                 let all = nodes.out.lines().filter(|state| *state == "Ready").count();
                 let words = ["service", "ls", "--filter", "name=web", "--format", "{{.Replicas}}"];
@@ -309,7 +309,7 @@ impl Trial {
         let mut wrong = doubles(&seen, &slots, &self.cuts);
         for (counter, told) in &told {
             eprintln!(
-                "{counter}: {} changes and {} services acknowledged, {} refused, at most {:?} without",
+                "{counter}: {} changes and {} services acknowledged, {} refused, longest gap {:?}",
                 told.counted,
                 told.created.len(),
                 told.refused,
@@ -401,7 +401,7 @@ fn full_disks_lose_no_write() {
     trial.judge();
 }
 
-/// Machines that join at once; 20 in `tests/long.sh faults`.
+/// The number of hosts that join at once; 20 in `tests/long.sh faults`.
 fn storm() -> usize {
     std::env::var("STORM").ok().and_then(|text| text.parse().ok()).unwrap_or(5)
 }
@@ -422,12 +422,12 @@ fn managers_come_and_go_under_load() {
         trial.votes(0, to);
         trial.set_managers(0..to);
     }
-    // The leader is among those that go.
+    // The leader is among the demoted managers.
     for (from, left) in [(0, 3), (2, 1)] {
         let ids: Vec<String> = (from..from + 2).map(|n| trial.cluster.id(n)).collect();
         trial.set_managers(from + 2..5);
         for id in &ids {
-            nodes[4].wait(&format!("{id} is no manager"), || {
+            nodes[4].wait(&format!("{id} is demoted"), || {
                 let said = nodes[4].skep(&["node", "demote", id]);
                 (said.code == 0 || said.err.contains("already a worker")).then_some(())
             });
@@ -449,7 +449,7 @@ fn many_concurrent_joins() {
         }
     });
     let ids: BTreeSet<String> = (0..cluster.nodes.len()).map(|n| cluster.id(n)).collect();
-    assert_eq!(ids.len(), cluster.nodes.len(), "each has an id of its own");
+    assert_eq!(ids.len(), cluster.nodes.len(), "node IDs must be unique");
     let ready = ids.into_iter().map(|id| (id, "ready".to_owned())).collect::<BTreeSet<_>>();
     first.wait("all are ready", || {
         let nodes = first.api("/nodes").as_array().cloned().unwrap_or_default();

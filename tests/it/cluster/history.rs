@@ -38,7 +38,7 @@ pub(super) struct Told {
     pub(super) counted: u64,
     /// The highest number that it tried to write.
     pub(super) tried: u64,
-    /// Refusals and time-outs.
+    /// The number of errors and timeouts.
     pub(super) refused: usize,
     /// The longest time without an acknowledgement.
     pub(super) longest: Duration,
@@ -123,7 +123,7 @@ fn write(n: usize, counter: &str, sockets: &Mutex<Vec<PathBuf>>, stop: &AtomicBo
     told
 }
 
-/// Which tasks have a living container, by machine.
+/// The host index and ID of each task that has a live container.
 type Seen = BTreeSet<(usize, String)>;
 
 /// A thread that polls the hosts' processes.
@@ -246,7 +246,7 @@ fn duplicate_slots_are_detected_unless_partitioned() {
     let seen = vec![(at(0), BTreeSet::from([task(0, "a"), task(2, "c")])), (at(19), two)];
     let cut = |machine, from, to: Option<u64>| Cut { machine, from: at(from), to: to.map(at) };
     assert_eq!(doubles(&seen, &slots, &[]).len(), 1);
-    assert_eq!(doubles(&seen, &slots, &[cut(2, 0, None)]).len(), 1, "another machine's cut");
+    assert_eq!(doubles(&seen, &slots, &[cut(2, 0, None)]).len(), 1, "another host's partition");
     assert_eq!(doubles(&seen, &slots, &[cut(1, 1, Some(3))]).len(), 1, "too long ago");
     assert!(doubles(&seen, &slots, &[cut(1, 1, Some(8))]).is_empty());
     assert!(doubles(&seen, &slots, &[cut(0, 8, None)]).is_empty());

@@ -13,7 +13,7 @@ struct Running(Child);
 impl Drop for Running {
     fn drop(&mut self) {
         if let Err(err) = self.0.kill().and_then(|()| self.0.wait().map(drop)) {
-            eprintln!("a helper is left: {err}");
+            eprintln!("cannot stop a helper process: {err}");
         }
     }
 }
@@ -44,11 +44,11 @@ fn foreign_token_worker_and_non_node_give_distinct_errors() {
     let foreign = other.ok(&["join-token", "-q", "worker"]);
     worker.ok(&["join", "--token", &token, &address(0)]);
 
-    let why = "the join token is not of the swarm at 10.9.0.1:2377";
+    let why = "the join token is not for the swarm at 10.9.0.1:2377";
     refused(third, &["--token", &foreign, &address(0)], why);
     // The error is permanent, so `--retry` does not wait.
     refused(third, &["--retry", "--token", &foreign, &address(0)], why);
-    refused(third, &["--retry", "--token", &token, &address(3)], "is a worker (call a manager)");
+    refused(third, &["--retry", "--token", &token, &address(3)], "is a worker (use a manager's address)");
     let mut web = first.command("busybox");
     web.args(["nc", "-ll", "-p", "8080", "-e", "busybox", "echo", "HTTP/1.0 400 Bad Request"]);
     let _web = run(web);
@@ -60,10 +60,10 @@ fn foreign_token_worker_and_non_node_give_distinct_errors() {
         let listening = String::from_utf8_lossy(&listening).into_owned();
         (listening.contains(":8080") && listening.contains(":8081")).then_some(())
     });
-    let why = "what answers at 10.9.0.1:8080 is not a manager of a skep swarm";
+    let why = "the server at 10.9.0.1:8080 is not a manager of a skep swarm";
     refused(third, &["--token", &token, "10.9.0.1:8080"], why);
-    refused(third, &["--token", &token, "10.9.0.1:8081"], "10.9.0.1:8081 took the connection");
-    assert_eq!((cluster.states(0).len(), cluster.states(1).len()), (2, 1), "nothing is left there");
+    refused(third, &["--token", &token, "10.9.0.1:8081"], "10.9.0.1:8081 accepted the connection");
+    assert_eq!((cluster.states(0).len(), cluster.states(1).len()), (2, 1), "a node was added");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn join_from_file_waits_for_the_manager() {
     cluster.wait_state(0, 1, "ready");
     // The managers use this as the permanent record that the node has joined.
     let all = [env!("CARGO_PKG_VERSION"); 2].join("\n");
-    cluster.nodes[0].wait("its session has told its version", || {
+    cluster.nodes[0].wait("both nodes report their version", || {
         let told = cluster.nodes[0].ok(&["node", "ls", "--format", "{{.EngineVersion}}"]);
         (told == all).then_some(())
     });
@@ -140,13 +140,13 @@ fn swarm_initialized_offline_can_be_joined_later() {
     first.wait_running("web", 1);
 
     cluster.plug(0);
-    let line = first.wait("its address", || {
+    let line = first.wait("the node advertises its address", || {
         let said = first.ok(&["join-token", "worker"]);
         let line = said.lines().find(|line| line.contains("skep join"))?.trim().to_owned();
         line.ends_with(" 10.9.0.1:2377").then_some(line)
     });
     // New networks must not overlap the host's current LAN.
-    let refused = first.wait("its LAN is known", || {
+    let refused = first.wait("the LAN subnet is reserved", || {
         let made = first.skep(&["network", "create", "--subnet", "10.9.0.0/16", "lan"]);
         if made.code == 0 {
             first.ok(&["network", "rm", "lan"]);
@@ -156,7 +156,7 @@ fn swarm_initialized_offline_can_be_joined_later() {
     assert!(refused.contains("10.9.0.0/24, which node "), "{refused}");
     second.ok(&line.split(' ').skip(1).collect::<Vec<_>>());
     cluster.wait_state(0, 1, "ready");
-    second.wait("the task on the other machine", || second.get("127.0.0.1:80"));
+    second.wait("the remote task responds", || second.get("127.0.0.1:80"));
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn ipv6_only_network_works() {
     first.ok(&["service", "create", "-d", "--name", "web", "--publish", "80:80", "skep/hello"]);
     first.wait_running("web", 1);
     for node in &cluster.nodes {
-        node.wait("the mesh", || node.get("127.0.0.1:80"));
+        node.wait("the published port responds", || node.get("127.0.0.1:80"));
     }
     // Gossip has converged too.
     let file = second.data_root().join("node/gossip");

@@ -10,9 +10,9 @@ use crate::effort::time_budget;
 use crate::node::{Node, pause};
 use crate::service::task_pid;
 
-/// The process of the only replica, once it lives.
+/// Waits for the only replica's process and returns its `/proc` directory.
 fn process(node: &Node) -> PathBuf {
-    node.wait("a living process", || {
+    node.wait("a live process", || {
         let task = node.wait_running("one", 1).remove(0);
         Some(Path::new("/proc").join(task_pid(&task).to_string())).filter(|it| it.exists())
     })
@@ -26,7 +26,7 @@ fn restarted(cluster: &mut Cluster) -> PathBuf {
     cluster.nodes[1].start_daemon();
     while killed.elapsed() < (LEASE + LEASE_MARGIN).as_std() {
         let after = killed.elapsed();
-        assert!(process.exists(), "{after:?} after the end of the daemon");
+        assert!(process.exists(), "the task died {after:?} after the daemon was killed");
         pause();
     }
     process
@@ -50,14 +50,14 @@ fn task_survives_short_restart_and_stops_on_lease_expiry_before_replacement() {
     // The daemon restarts too late. The shim has killed the process, which is reported.
     cluster.nodes[1].kill_daemon();
     let killed = Instant::now();
-    cluster.nodes[0].wait("its end", || (!first.exists()).then_some(()));
+    cluster.nodes[0].wait("the process exits", || (!first.exists()).then_some(()));
     let took = killed.elapsed();
     let least = LEASE.as_std() - Duration::from_secs(1);
     let most = (LEASE + LEASE_GRACE_SHIM).as_std() + Duration::from_millis(500);
     assert!(took > least, "{took:?}");
     time_budget(took, most);
     cluster.nodes[1].start_daemon();
-    cluster.nodes[0].wait("why it ended", || {
+    cluster.nodes[0].wait("the exit reason is reported", || {
         let told = cluster.nodes[0].ok(&["service", "ps", "--no-trunc", "one"]);
         told.contains("stopped: no manager was heard").then_some(())
     });
@@ -68,9 +68,9 @@ fn task_survives_short_restart_and_stops_on_lease_expiry_before_replacement() {
     assert_eq!(homes(&cluster.nodes[0], "one"), [worker]);
     cluster.link(1, "down");
     cluster.nodes[1].kill_daemon();
-    cluster.nodes[0].wait("another one", || {
+    cluster.nodes[0].wait("the replacement runs", || {
         let runs = homes(&cluster.nodes[0], "one").contains(&manager);
-        assert!(!runs || !second.exists(), "two run");
+        assert!(!runs || !second.exists(), "both tasks run at once");
         runs.then_some(())
     });
     cluster.link(1, "up");

@@ -44,7 +44,7 @@ fn talking() -> Cluster {
     cluster
 }
 
-/// Lines of the tasks of a node.
+/// Returns the log lines of one task, without their prefix.
 fn of(text: &str, task: &str) -> Vec<String> {
     let name = format!(".{}@", &task[..12.min(task.len())]);
     let lines = text.lines().filter(|line| line.contains(&name) && line.contains("| line "));
@@ -62,13 +62,13 @@ fn logs_are_merged_and_missing_ones_reported() {
     let cluster = talking();
     let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
     assert_eq!(homes(first, "talk").len(), 3);
-    let all = first.wait("all three have said something", || {
+    let all = first.wait("all three tasks have logged", || {
         let all = first.ok(&["service", "logs", "--timestamps", "talk"]);
         (told(&all).0.len() == 3).then_some(all)
     });
     assert!(told(&all).1, "not in order:\n{all}");
     let far = task_on(first, &cluster.id(2));
-    first.wait("its last two are two", || {
+    first.wait("--tail 2 returns two lines", || {
         let one = first.ok(&["service", "logs", "--tail", "2", &far]);
         // The response also has the lines that the task writes during the request.
         let lines = of(&one, &far);
@@ -104,20 +104,20 @@ fn follow_continues_during_node_outage_and_resumes_after() {
     follow.stdout(file.try_clone().expect("file")).stderr(file);
     let mut follow = follow.spawn().expect("skep");
     let read = || fs::read_to_string(&path).expect("output");
-    first.wait("both are heard", || {
+    first.wait("lines from both tasks arrive", || {
         let text = read();
         (!of(&text, &near).is_empty() && !of(&text, &far).is_empty()).then_some(())
     });
     // Its container keeps running.
     cluster.nodes[2].kill_daemon();
     let first = &cluster.nodes[0];
-    first.wait("it is told", || read().contains("this log cannot be read now").then_some(()));
+    first.wait("the outage is reported", || read().contains("this log cannot be read now").then_some(()));
     let (then_near, then_far) = (of(&read(), &near).len(), of(&read(), &far).len());
-    first.wait("the other goes on", || (of(&read(), &near).len() > then_near + 3).then_some(()));
+    first.wait("the other task's log continues", || (of(&read(), &near).len() > then_near + 3).then_some(()));
     assert_eq!(of(&read(), &far).len(), then_far);
     cluster.nodes[2].start_daemon();
     let first = &cluster.nodes[0];
-    let lines = first.wait("it is heard again", || {
+    let lines = first.wait("the log resumes", || {
         let lines = of(&read(), &far);
         (lines.len() > then_far + 3).then_some(lines)
     });
@@ -125,7 +125,7 @@ fn follow_continues_during_node_outage_and_resumes_after() {
     let numbers: Vec<usize> = numbers.collect();
     assert!(
         numbers.windows(2).all(|pair| pair[1] == pair[0] + 1),
-        "no line twice, none missing: {numbers:?}"
+        "duplicate or missing lines: {numbers:?}"
     );
     follow.kill().expect("kill");
     follow.wait().expect("wait");

@@ -51,11 +51,11 @@ fn right_soon(cluster: &Cluster, what: &str, count: usize, nodes: &[usize]) {
                 break;
             }
             let took = begun.elapsed();
-            assert!(took < PATIENCE, "{what}: node {n} says {answers:?}, {tasks:?} run");
+            assert!(took < PATIENCE, "{what}: node {n} returned {answers:?}, expected {tasks:?}");
             pause();
         }
     }
-    eprintln!("{what}: right on {nodes:?} after {:?}", begun.elapsed());
+    eprintln!("{what}: converged on {nodes:?} after {:?}", begun.elapsed());
     time_budget(begun.elapsed(), CONVERGENCE);
 }
 
@@ -67,11 +67,11 @@ fn published_port_works_on_every_node_across_task_changes() {
     let create = ["service", "create", "--detach", "--name", "web", "--publish", &publish];
     first.ok(&[&create[..], &["--restart-delay", "0s", "skep/hello"]].concat());
     let all = [0, 1, 2];
-    right_soon(&cluster, "one runs", 1, &all);
+    right_soon(&cluster, "one replica", 1, &all);
     first.ok(&["service", "scale", "--detach", "web=5"]);
-    right_soon(&cluster, "five run", 5, &all);
+    right_soon(&cluster, "scaled to five", 5, &all);
     first.ok(&["service", "scale", "--detach", "web=1"]);
-    right_soon(&cluster, "one is left", 1, &all);
+    right_soon(&cluster, "scaled to one", 1, &all);
 
     let before = serving(first);
     // Tasks removed by scaling may still be reported as running.
@@ -80,17 +80,17 @@ fn published_port_works_on_every_node_across_task_changes() {
     let pid = tasks[0]["Status"]["ContainerStatus"]["PID"].as_i64();
     let pid = nix::unistd::Pid::from_raw(i32::try_from(pid.expect("a process")).expect("pid"));
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).expect("kill");
-    first.wait("another one runs", || (serving(first).is_disjoint(&before)).then_some(()));
-    right_soon(&cluster, "it was killed", 1, &all);
+    first.wait("the task is replaced", || (serving(first).is_disjoint(&before)).then_some(()));
+    right_soon(&cluster, "task killed", 1, &all);
 
     let home = homes(first, "web").remove(0);
     first.ok(&["node", "update", "--availability", "drain", &home]);
-    first.wait("it moved", || {
+    first.wait("the task is rescheduled", || {
         homes(first, "web").first().is_some_and(|it| *it != home).then_some(())
     });
-    right_soon(&cluster, "its node was drained", 1, &all);
+    right_soon(&cluster, "node drained", 1, &all);
     first.ok(&["service", "rm", "web"]);
-    first.wait("nobody answers", || {
+    first.wait("the port is closed", || {
         cluster.nodes.iter().all(|node| answers(node).iter().all(String::is_empty)).then_some(())
     });
 }
@@ -104,19 +104,19 @@ fn address_bound_port_routes_to_remote_task_without_a_manager() {
     let create = ["service", "create", "--detach", "--name", "web", "--constraint", &home];
     first.ok(&[&create[..], &["--publish", &publish, "skep/hello"]].concat());
     let url = format!("{}:{PORT}", address(1));
-    let before = first.wait("an answer", || first.get(&url));
+    let before = first.wait("a response", || first.get(&url));
     let pid = task_pid(&first.wait_running("web", 1)[0]);
     cluster.nodes[0].kill_daemon();
     kill(pid);
     // The node restarts the task locally; the other nodes know only the original task.
     let second = &cluster.nodes[1];
     let successor =
-        second.wait("its successor answers", || second.get(&url).filter(|now| *now != before));
+        second.wait("the replacement responds", || second.get(&url).filter(|now| *now != before));
     // The restarted manager adopts the task unchanged.
     cluster.nodes[0].start_daemon();
     cluster.wait_state(0, 2, "ready");
     let first = &cluster.nodes[0];
-    first.wait("the successor is the slot's", || {
+    first.wait("the manager adopts the replacement", || {
         let running = task_pid(&first.wait_running("web", 1)[0]);
         (running > 0 && running != pid).then_some(())
     });
@@ -133,12 +133,12 @@ fn a_killed_daemon_leaves_its_node_in_the_mesh_also_without_a_manager() {
     first.ok(&[&create[..], &["--publish", &publish, "skep/hello"]].concat());
     let answers = |node: &Node| node.get(&format!("127.0.0.1:{PORT}"));
     let second = &cluster.nodes[1];
-    let before = second.wait("an answer", || answers(second));
+    let before = second.wait("a response", || answers(second));
     // The node persists its mesh state soon after a change, including the task's address.
     let task = first.wait_running("web", 1).remove(0);
     let at = task["NetworksAttachments"][0]["Addresses"][0].as_str().expect("an address");
     let at: Ipv4Addr = at.split('/').next().expect("an address").parse().expect("an address");
-    second.wait("what it knows is kept", || {
+    second.wait("the mesh state is persisted", || {
         let kept = std::fs::read(second.exec_root().join("services")).ok()?;
         kept.windows(4).any(|it| it == at.octets()).then_some(())
     });
@@ -178,11 +178,11 @@ fn port_conflict_is_reported_on_a_node_without_tasks() {
     let create = ["service", "create", "--detach", "--name", "web", "--constraint", &home];
     first.ok(&[&create[..], &["--publish", &format!("{PORT}:80"), "skep/hello"]].concat());
     let warning = format!("WARNING: port {PORT}/tcp is not published on this node: ");
-    second.wait("it is told", || second.skep(&["info"]).err.contains(&warning).then_some(()));
+    second.wait("the warning appears", || second.skep(&["info"]).err.contains(&warning).then_some(()));
     assert_eq!(first.skep(&["info"]).err, "");
     drop(nc);
-    second.wait("it answers", || second.get(&format!("127.0.0.1:{PORT}")));
-    second.wait("nothing is told any more", || second.skep(&["info"]).err.is_empty().then_some(()));
+    second.wait("the port responds", || second.get(&format!("127.0.0.1:{PORT}")));
+    second.wait("the warning clears", || second.skep(&["info"]).err.is_empty().then_some(()));
 }
 
 /// moby#53141: after a brief node outage, names and ports pointed to tasks that no longer existed.
@@ -193,18 +193,18 @@ fn routes_converge_after_a_partition() {
     let publish = format!("{PORT}:80");
     let create = ["service", "create", "--detach", "--name", "web", "--publish", &publish];
     first.ok(&[&create[..], &["--replicas", "3", "skep/hello"]].concat());
-    right_soon(&cluster, "three run", 3, &[0, 1, 2]);
+    right_soon(&cluster, "three replicas", 3, &[0, 1, 2]);
     let gone = cluster.id(2);
     for _flap in 0..2 {
         cluster.link(2, "down");
         cluster.wait_state(0, 2, "down");
-        first.wait("they run elsewhere", || {
+        first.wait("the tasks are rescheduled", || {
             let homes = homes(first, "web");
             (homes.len() == 3 && !homes.contains(&gone)).then_some(())
         });
-        right_soon(&cluster, "a node is away", 3, &[0, 1]);
+        right_soon(&cluster, "node partitioned", 3, &[0, 1]);
         cluster.link(2, "up");
         cluster.wait_state(0, 2, "ready");
-        right_soon(&cluster, "it is back", 3, &[2, 0, 1]);
+        right_soon(&cluster, "node reconnected", 3, &[2, 0, 1]);
     }
 }

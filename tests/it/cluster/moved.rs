@@ -64,7 +64,7 @@ fn offline_node_rejoins_after_key_rotation_and_manager_move() {
     let old = third.wait("keys", || gossip_keys(third));
     cluster.nodes[0].ok(&["node", "rm", "--force", &gone]);
     // The new key is distributed first and then becomes the only key.
-    third.wait("only the next key", || {
+    third.wait("only the new key remains", || {
         let (count, key) = gossip_keys(third)?;
         (count == 1 && key != old.1).then_some(())
     });
@@ -79,7 +79,7 @@ fn offline_node_rejoins_after_key_rotation_and_manager_move() {
 #[test]
 fn worker_restarts_after_its_original_manager_is_gone() {
     let mut cluster = Cluster::swarm(&["manager", "manager", "worker"]);
-    cluster.nodes[3].wait("it has kept all managers", || {
+    cluster.nodes[3].wait("the worker has stored all managers", || {
         let known = cluster.nodes[3].api("/info")["Swarm"]["RemoteManagers"].as_array()?.len();
         (known == 3).then_some(())
     });
@@ -96,14 +96,14 @@ fn a_node_that_was_off_while_its_only_manager_was_replaced_comes_back() {
     let [old, new] = [cluster.id(0), cluster.id(1)];
     cluster.nodes[2].stop_daemon();
     cluster.nodes[0].ok(&["node", "promote", &new]);
-    cluster.nodes[1].wait("it has a vote", || {
+    cluster.nodes[1].wait("the new manager is a voter", || {
         let node = cluster.nodes[1].api(&format!("/nodes/{new}"));
         (node["ManagerStatus"]["Reachability"] == "reachable").then_some(())
     });
-    cluster.nodes[1].wait("the old one may go", || {
+    cluster.nodes[1].wait("the old manager is demoted", || {
         (cluster.nodes[1].skep(&["node", "demote", &old]).code == 0).then_some(())
     });
-    cluster.nodes[0].wait("it is a worker", || {
+    cluster.nodes[0].wait("the node is a worker", || {
         (cluster.nodes[0].api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.nodes[0].stop_daemon();

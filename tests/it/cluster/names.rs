@@ -24,7 +24,7 @@ use crate::service::{datagram_socket, task_pid};
 
 const CREATE: [&str; 6] = ["service", "create", "-q", "-d", "--stop-grace-period", "0s"];
 
-/// Creates a service of which a task runs on this node, and waits until it runs.
+/// Creates a service constrained to node `n` and waits for its task.
 fn on(cluster: &Cluster, n: usize, name: &str, words: &[&str]) {
     let constraint = format!("node.id=={}", cluster.id(n));
     let placed = ["--name", name, "--constraint", &constraint];
@@ -34,7 +34,7 @@ fn on(cluster: &Cluster, n: usize, name: &str, words: &[&str]) {
 
 /// Waits until the service's log contains `end` and returns it.
 fn told(node: &Node, name: &str, end: &str) -> String {
-    node.wait(&format!("{name} says {end}"), || {
+    node.wait(&format!("{name} logs {end}"), || {
         let said = node.skep(&["service", "logs", "--raw", name]);
         let said = said.out + &said.err;
         said.contains(end).then_some(said)
@@ -64,7 +64,7 @@ impl Wire {
             let flags = SockFlag::SOCK_NONBLOCK;
             let wire = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll);
             let wire = wire.expect("a socket");
-            setsockopt(&wire, sockopt::RcvBufForce, &(64 << 20)).expect("room");
+            setsockopt(&wire, sockopt::RcvBufForce, &(64 << 20)).expect("receive buffer size");
             opened.send(()).expect("the test waits");
             let (mut bytes, mut read, mut frame) = (0, BTreeSet::new(), vec![0; 65_536]);
             loop {
@@ -89,8 +89,8 @@ impl Wire {
     /// Stops the capture. Returns the amount of traffic and the markers seen in plaintext.
     pub(super) fn end(mut self) -> (usize, BTreeSet<&'static str>) {
         self.over.store(true, Ordering::Relaxed);
-        let reader = self.reader.take().expect("it is ended once");
-        reader.join().expect("the wire's reader")
+        let reader = self.reader.take().expect("the capture is running");
+        reader.join().expect("capture thread")
     }
 }
 
@@ -124,7 +124,7 @@ fn a_service_is_found_by_name_from_another_node_and_not_from_another_network() {
     for (to, port) in [(vip, 53), (&own, 54)] {
         let server = datagram_socket(pid("web"), &format!("0.0.0.0:{port}"));
         let client = datagram_socket(pid("far"), "0.0.0.0:0");
-        first.wait("a datagram and its answer", || {
+        first.wait("a UDP round trip", || {
             client.send_to(b"question", (to, port)).expect("send");
             let (_, from) = server.recv_from(&mut bytes).ok()?;
             server.send_to(b"answer", from).expect("send");
@@ -141,7 +141,7 @@ fn a_service_is_found_by_name_from_another_node_and_not_from_another_network() {
     let seen = told(first, "stranger", "seen");
     assert!(!seen.contains(vip) && !seen.contains("HTTP"), "{seen}");
     let (bytes, read) = wire.end();
-    assert!(bytes > 10_000 && read.is_empty(), "{bytes} bytes passed, in which was {read:?}");
+    assert!(bytes > 10_000 && read.is_empty(), "{bytes} bytes captured, plaintext: {read:?}");
 }
 
 #[test]
@@ -153,13 +153,13 @@ fn remote_task_receives_the_client_address() {
     let serve = ["busybox:test", "httpd", "-f", "-vv", "-p", "80", "-h", "/www"];
     on(&cluster, 2, "web", &[&["--publish", publish], &serve[..]].concat());
     let publish = "target=80,published=8081,proxy-protocol=v1";
-    // It answers with the first line that it is sent.
+    // The server echoes the first line that it receives.
     let echo = ["busybox:test", "nc", "-ll", "-p", "80", "-e", "head", "-n", "1"];
     on(&cluster, 2, "line", &[&["--publish", publish], &echo[..]].concat());
 
-    // A client on the first machine, by way of the second, to the third.
+    // A client on the first host connects through the second to a task on the third.
     let via = address(1);
-    let page = first.wait("an answer", || first.get(&format!("{via}:8080")));
+    let page = first.wait("a response", || first.get(&format!("{via}:8080")));
     assert!(page.contains("hello from busybox"), "{page}");
     told(first, "web", &format!("{}]:", address(0)));
     let ask = format!("echo hello | busybox nc -w 5 {via} 8081");
@@ -170,7 +170,7 @@ fn remote_task_receives_the_client_address() {
     // A host-mode port exists only on the task's node and preserves the client address by default.
     let publish = "mode=host,target=80,published=8082";
     on(&cluster, 2, "own", &[&["--publish", publish], &serve[..]].concat());
-    first.wait("an answer", || first.get(&format!("{}:8082", address(2))));
+    first.wait("a response", || first.get(&format!("{}:8082", address(2))));
     told(first, "own", &format!("{}]:", address(0)));
     assert_eq!(first.get(&format!("{via}:8082")), None);
     let words: Vec<&str> = line.split_whitespace().collect();
@@ -242,21 +242,21 @@ fn dns_converges_after_a_partition() {
                 }
             }
         }
-        eprintln!("{what}: right on {nodes:?} after {:?}", begun.elapsed());
+        eprintln!("{what}: converged on {nodes:?} after {:?}", begun.elapsed());
         time_budget(begun.elapsed(), CONVERGENCE);
     };
-    right_soon("three run", &[0, 1, 2]);
+    right_soon("three replicas", &[0, 1, 2]);
     let gone = cluster.id(2);
     for _flap in 0..2 {
         cluster.link(2, "down");
         cluster.wait_state(0, 2, "down");
-        first.wait("they run elsewhere", || {
+        first.wait("the tasks are rescheduled", || {
             let homes = homes(first, "web");
             (homes.len() == 3 && !homes.contains(&gone)).then_some(())
         });
-        right_soon("a node is away", &[0, 1]);
+        right_soon("node partitioned", &[0, 1]);
         cluster.link(2, "up");
         cluster.wait_state(0, 2, "ready");
-        right_soon("it is back", &[2, 0, 1]);
+        right_soon("node reconnected", &[2, 0, 1]);
     }
 }

@@ -13,7 +13,7 @@ fn commands_cannot_break_quorum() {
         "You are attempting to leave the swarm on a node that is participating as a manager.";
     let warned = |out: &str| out.contains("Without a Raft quorum your swarm will be inaccessible");
 
-    second.wait("it knows that two of three would be left", || {
+    second.wait("leaving would keep the quorum", || {
         let said = second.fails(&["leave"]);
         assert!(said.err.contains(leaving), "{said:?}");
         (!warned(&said.err)).then_some(())
@@ -23,7 +23,7 @@ fn commands_cannot_break_quorum() {
 
     cluster.link(2, "down");
     cluster.wait_state(0, 2, "down");
-    first.wait("all know that one is silent", || {
+    first.wait("the unreachable manager is detected", || {
         second.fails(&["leave"]).err.contains("leaves 1 managers out of 3").then_some(())
     });
     let said = first.fails(&["node", "demote", &ids[1]]);
@@ -31,7 +31,7 @@ fn commands_cannot_break_quorum() {
     assert!(said.err.contains(why), "{said:?}");
     // The unreachable manager is not needed for quorum.
     first.ok(&["node", "demote", &ids[2]]);
-    first.wait("it may be removed", || {
+    first.wait("the removal succeeds", || {
         (first.skep(&["node", "rm", "--force", &ids[2]]).code == 0).then_some(())
     });
     let said = second.fails(&["leave"]);
@@ -56,7 +56,7 @@ fn manager_without_a_leader_reports_local_info() {
     let mut cluster = Cluster::swarm(&["manager"]);
     cluster.nodes[1].kill_daemon();
     let node = &cluster.nodes[0];
-    let info = node.wait("it tells that nobody leads", || {
+    let info = node.wait("info reports the missing leader", || {
         Some(node.ok(&["info"])).filter(|info| info.contains("  Error: "))
     });
     for line in ["  Is Manager: true", "  Node Address: 10.9.0.1", " OSType: linux"] {
@@ -75,7 +75,7 @@ fn removed_node_stops_and_reports_the_reason() {
     cluster.nodes[1].kill_daemon();
     let first = &cluster.nodes[0];
     first.ok(&["node", "rm", "--force", &there]);
-    first.wait("both run here", || {
+    first.wait("both tasks run on the manager", || {
         let homes = homes(first, "web");
         (homes.len() == 2 && !homes.contains(&there)).then_some(())
     });
@@ -83,11 +83,11 @@ fn removed_node_stops_and_reports_the_reason() {
     assert_eq!(look(&there).len(), 1);
     cluster.nodes[1].start_daemon();
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
-    second.wait("nothing runs there", || look(&there).is_empty().then_some(()));
+    second.wait("the removed node stops its tasks", || look(&there).is_empty().then_some(()));
     let left = std::fs::read_dir(second.data_root().join("tasks")).expect("tasks").count();
-    assert!(left > 0, "what it has written is there until its user leaves");
+    assert!(left > 0, "task data must be retained until the node leaves");
     let why = "this node was removed from the swarm (leave it here too";
-    second.wait("why", || second.skep(&["info"]).err.contains(why).then_some(()));
+    second.wait("the reason", || second.skep(&["info"]).err.contains(why).then_some(()));
 
     second.ok(&["leave"]);
     let token = first.ok(&["join-token", "-q", "worker"]);
@@ -113,7 +113,7 @@ fn cloned_node_is_detected() {
     cluster.wait_state(0, 1, "ready");
     cluster.nodes[2].start_daemon();
     let [_, _, copy] = &cluster.nodes[..] else { panic!("three nodes") };
-    copy.wait("it is told", || copy.skep(&["info"]).err.contains("two machines are").then_some(()));
+    copy.wait("the clone is reported", || copy.skep(&["info"]).err.contains("two machines are").then_some(()));
     cluster.wait_ready_at(0, &address(1));
 
     copy.ok(&["leave", "--force"]);
@@ -130,13 +130,13 @@ fn labels_of_nodes_decide_where_tasks_run() {
     let constraint = ["--constraint", "node.labels.disk==ssd"];
     let create = ["service", "create", "-d", "--name", "web", "--replicas", "2"];
     first.ok(&[&create[..], &constraint, &["skep/hello"]].concat());
-    first.wait("no node suits", || {
+    first.wait("no node is suitable", || {
         let tasks = first.api("/tasks");
         let err = tasks[0]["Status"]["Err"].as_str()?;
         err.contains("no suitable node").then_some(())
     });
     assert_eq!(first.ok(&["node", "update", "--label-add", "disk=ssd", &there]), there);
-    first.wait("both run there", || (homes(first, "web") == [there.as_str(); 2]).then_some(()));
+    first.wait("both tasks run on the worker", || (homes(first, "web") == [there.as_str(); 2]).then_some(()));
     first.ok(&["node", "update", "--label-rm", "disk", &there]);
     let labels = first.ok(&["node", "inspect", "--format", "{{.Spec.Labels}}", &there]);
     assert_eq!(labels, "map[]");

@@ -27,7 +27,7 @@ fn forced_recovery_keeps_containers_running() {
     let refused = cluster.nodes[0].fails(&["init", "--advertise-addr", &address(0)]);
     assert!(refused.err.contains("already part of a swarm"), "{refused:?}");
 
-    // The two others are gone for good.
+    // The two others are permanently lost.
     for n in [1, 2] {
         cluster.link(n, "down");
         cluster.nodes[n].kill_daemon();
@@ -41,8 +41,8 @@ fn forced_recovery_keeps_containers_running() {
     assert!(said.contains("is now a manager") && said.contains("skep join --token"), "{said}");
     let first = &cluster.nodes[0];
     first.ok(&with("more"));
-    first.wait("it runs here", || (!pids(first, "more", &own).is_empty()).then_some(()));
-    assert_eq!(pids(first, "web", &own), before, "the container is the same");
+    first.wait("the task runs on the survivor", || (!pids(first, "more", &own).is_empty()).then_some(()));
+    assert_eq!(pids(first, "web", &own), before, "the container was restarted");
     let managers = first.ok(&["node", "ls", "--filter", "role=manager", "-q"]);
     assert_eq!(managers, own);
 
@@ -50,12 +50,12 @@ fn forced_recovery_keeps_containers_running() {
     cluster.link(1, "up");
     cluster.nodes[1].start_daemon();
     let [first, second, _third] = &cluster.nodes[..] else { panic!("three nodes") };
-    second.wait("it is a worker", || {
+    second.wait("the node is a worker", || {
         (second.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(0, 1, "ready");
     let back = cluster.id(1);
-    first.wait("both services run there", || {
+    first.wait("both services run on the returned node", || {
         let running = pids(first, "web", &back).len() + pids(first, "more", &back).len();
         (running == 2).then_some(())
     });
@@ -64,11 +64,11 @@ fn forced_recovery_keeps_containers_running() {
     cluster.nodes[0].ok(&["node", "promote", &third]);
     cluster.link(2, "up");
     cluster.nodes[2].start_daemon();
-    cluster.nodes[0].wait("it has a vote", || {
+    cluster.nodes[0].wait("the node is a voter", || {
         let node = cluster.nodes[0].api(&format!("/nodes/{third}"));
         (node["ManagerStatus"]["Reachability"] == "reachable").then_some(())
     });
-    cluster.nodes[2].wait("it knows the new epoch's services", || {
+    cluster.nodes[2].wait("the node has the new epoch's services", || {
         let known = cluster.nodes[2].api("/services");
         (known.as_array().is_some_and(|all| all.len() == 2)).then_some(())
     });
@@ -86,18 +86,18 @@ fn old_leader_follows_the_recovered_manager() {
     // Its daemon keeps running and waits for a quorum that no longer exists.
     cluster.link(0, "down");
     let leaderless = "does not have a leader";
-    second.wait("it cannot decide alone", || {
+    second.wait("writes fail without a quorum", || {
         let said = second.skep(&["service", "update", "--detach", "--label-add", "a=b", "web"]);
         said.err.contains(leaderless).then_some(())
     });
     second.ok(&["init", "--force-new-cluster"]);
     cluster.link(0, "up");
-    first.wait("it is a worker", || {
+    first.wait("the node is a worker", || {
         (first.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(1, 0, "ready");
     second.wait_running("web", 2);
-    assert_eq!(pids(second, "web", &other), before, "its container is the same");
+    assert_eq!(pids(second, "web", &other), before, "the container was restarted");
 }
 
 /// One manager is partitioned and forces a new cluster, while the others keep their quorum.
@@ -109,12 +109,12 @@ fn live_quorum_is_notified_of_a_forced_recovery() {
     first.wait_running("web", 3);
     let removed = cluster.id(2);
     cluster.link(0, "down");
-    first.wait("it cannot decide alone", || {
+    first.wait("writes fail without a quorum", || {
         let said = first.skep(&["service", "update", "--detach", "--label-add", "a=b", "web"]);
         said.err.contains("does not have a leader").then_some(())
     });
     first.ok(&["init", "--force-new-cluster"]);
-    first.wait("one that is lost is removed", || {
+    first.wait("a lost manager is removed", || {
         (first.skep(&["node", "rm", "--force", &removed]).code == 0).then_some(())
     });
 
@@ -128,12 +128,12 @@ fn live_quorum_is_notified_of_a_forced_recovery() {
     assert_eq!(second.api("/info")["Swarm"]["ControlAvailable"], true);
 
     cluster.link(0, "up");
-    second.wait("it is a worker", || {
+    second.wait("the node is a worker", || {
         (second.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(0, 1, "ready");
     let there = [third.exec_root()];
     third
-        .wait("nothing runs on the one that was removed", || look(&there).is_empty().then_some(()));
+        .wait("the removed node stops its tasks", || look(&there).is_empty().then_some(()));
     first.wait_running("web", 2);
 }

@@ -177,7 +177,7 @@ fn secrets_reach_only_their_tasks_and_survive_a_reboot_unless_autolock_is_on() {
     let key = run(&cluster.nodes[0], "unlock-key -q");
     cluster.nodes.iter().for_each(|node| wait_sealed(node, &[]));
     let vault = cluster.nodes[0].data_root().join("node/vault");
-    cluster.nodes[0].wait("the manager has its lock", || vault.exists().then_some(()));
+    cluster.nodes[0].wait("the manager's vault exists", || vault.exists().then_some(()));
     cluster.nodes.iter_mut().for_each(power_cut);
     for n in 0..2 {
         cluster.replug(n);

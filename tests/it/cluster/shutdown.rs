@@ -58,13 +58,13 @@ fn tasks_are_replaced_before_containers_exit_on_shutdown() {
     let mut cluster = Cluster::swarm(&["worker", "worker"]);
     image(&cluster);
     let hold = create_slow(&cluster.nodes[0]);
-    create(&cluster.nodes[0], "deaf", &["--stop-grace-period", "1s"], DEAF);
+    create(&cluster.nodes[0], "stubborn", &["--stop-grace-period", "1s"], DEAF);
     let web = ["service", "create", "--detach", "--name", "web", "--mode", "global"];
     cluster.nodes[0].ok(&[&web[..], &["--publish", "8080:80", "skep/hello"]].concat());
     cluster.nodes[0].wait_running("web", 3);
     let gone = cluster.id(2);
 
-    // Where only the daemon is stopped or restarted, the same call does nothing.
+    // With `--if-stopping`, the call does nothing unless the host is shutting down.
     let [first, _, third] = &cluster.nodes[..] else { panic!("three nodes") };
     let before = first.wait_running("slow", 3);
     third.ok(&["system", "shutdown", "--if-stopping"]);
@@ -77,14 +77,14 @@ fn tasks_are_replaced_before_containers_exit_on_shutdown() {
     going.args(["system", "shutdown"]).stdin(Stdio::null()).stdout(Stdio::null());
     let mut going = going.spawn().expect("skep");
     cluster.wait_state(0, 2, "down");
-    for service in ["slow", "deaf"] {
-        first.wait("three run elsewhere", || {
+    for service in ["slow", "stubborn"] {
+        first.wait("three tasks run on the other nodes", || {
             let homes = homes(first, service);
             (homes.len() == 3 && !homes.contains(&gone)).then_some(())
         });
     }
-    assert!(third.get("127.0.0.1:8080").is_none(), "its tasks have left the mesh");
-    assert!(going.try_wait().expect("skep").is_none(), "the old ones have their grace");
+    assert!(third.get("127.0.0.1:8080").is_none(), "the node must stop serving");
+    assert!(going.try_wait().expect("skep").is_none(), "shutdown skipped the grace period");
     assert!(!logs(third).concat().contains("bye"));
     time_budget(begun.elapsed(), REPLACEMENT);
     std::fs::remove_file(hold).unwrap();
@@ -92,14 +92,14 @@ fn tasks_are_replaced_before_containers_exit_on_shutdown() {
     assert!(status.success(), "{status}\n{}", third.daemon_log());
     let took = begun.elapsed();
     time_budget(took, Duration::from_secs(30));
-    assert!(logs(third).concat().contains("bye"), "it was not killed");
-    third.wait("the daemon ends", || third.daemon_has_ended().then_some(()));
+    assert!(logs(third).concat().contains("bye"), "the task must exit gracefully");
+    third.wait("the daemon exits", || third.daemon_has_ended().then_some(()));
 
     cluster.nodes[2].start_after_end();
     cluster.wait_state(0, 2, "ready");
     let [first, ..] = &cluster.nodes[..] else { panic!("three nodes") };
-    for service in ["slow", "deaf"] {
-        first.wait("no slot is taken twice", || {
+    for service in ["slow", "stubborn"] {
+        first.wait("each slot has one task", || {
             (first.tasks(service, "running").len() == 3).then_some(())
         });
     }
@@ -117,16 +117,16 @@ fn leader_transfers_leadership_before_shutdown() {
     let mut going = first.command(SKEP);
     going.args(["system", "shutdown"]).stdin(Stdio::null()).stdout(Stdio::null());
     let mut going = going.spawn().expect("skep");
-    second.wait("three run elsewhere", || {
+    second.wait("three tasks run on the other nodes", || {
         let homes = homes(second, "slow");
         (homes.len() == 3 && !homes.contains(&gone)).then_some(())
     });
-    assert!(going.try_wait().expect("skep").is_none(), "the old one has its grace");
+    assert!(going.try_wait().expect("skep").is_none(), "shutdown skipped the grace period");
     assert!(cluster.states(1).contains(&(address(0), "down".to_owned())));
     time_budget(begun.elapsed(), REPLACEMENT);
     std::fs::remove_file(hold).unwrap();
     assert!(going.wait().expect("skep").success());
-    first.wait("the daemon ends", || first.daemon_has_ended().then_some(()));
+    first.wait("the daemon exits", || first.daemon_has_ended().then_some(()));
 }
 
 #[test]
@@ -138,12 +138,12 @@ fn shutdown_works_on_a_single_node_and_outside_a_swarm() {
     node.wait_running("slow", 1);
     node.ok(&["system", "shutdown"]);
     assert!(logs(&node).concat().contains("bye"));
-    node.wait("the daemon ends", || node.daemon_has_ended().then_some(()));
+    node.wait("the daemon exits", || node.daemon_has_ended().then_some(()));
     assert!(!node.socket().exists());
 
     let idle = Node::start();
     idle.ok(&["system", "shutdown"]);
-    assert!(!idle.daemon_has_ended(), "nothing runs there, and it may still be used");
+    assert!(!idle.daemon_has_ended(), "a daemon outside a swarm must keep running");
 }
 
 /// Continuous load on one node, with a new connection per request.
@@ -160,7 +160,7 @@ impl Load {
     /// refused or reset.
     fn finish(self) -> usize {
         let pid = Pid::from_raw(i32::try_from(self.0.id()).expect("pid"));
-        kill(pid, Signal::SIGINT).expect("ab is there");
+        kill(pid, Signal::SIGINT).expect("signal ab");
         let said = Said::of(self.0.wait_with_output().expect("ab"));
         let told = |what: &str| {
             let line = said.out.lines().find_map(|line| line.strip_prefix(what));
@@ -185,14 +185,14 @@ fn no_request_fails_while_tasks_leave_a_node_and_while_the_leader_goes_down() {
     let loads = [Load::start(third, 4, &site), Load::start(third, 8, &format!("{site}slow"))];
     first.ok(&["node", "update", "--availability", "drain", &cluster.id(1)]);
     let drained = cluster.id(1);
-    third.wait("the last of its tasks has ended", || {
+    third.wait("the drained node has no tasks", || {
         let running = third.tasks("website", "running");
         (running.len() == 5 && running.iter().all(|task| task["NodeID"] != *drained)).then_some(())
     });
-    assert!(second.get("127.0.0.1:80").is_some(), "it answers without a task");
+    assert!(second.get("127.0.0.1:80").is_some(), "a drained node must still route");
     first.ok(&["system", "shutdown"]);
     let left = vec![cluster.id(2); 5];
-    third.wait("all run on the last one", || (homes(third, "website") == left).then_some(()));
+    third.wait("all tasks run on the last node", || (homes(third, "website") == left).then_some(()));
     for load in loads {
         assert!(load.finish() > 10);
     }

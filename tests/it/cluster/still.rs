@@ -34,14 +34,14 @@ fn paused_daemon_and_lossy_link_move_no_task() {
     kill(pid, Signal::SIGSTOP).expect("stop");
     let noted = Instant::now();
     cluster.wait_state(0, 1, "unknown");
-    // What is measured is that nothing happens for this long.
+    // Nothing may be rescheduled during this pause.
     thread::sleep(Duration::from_secs(5).saturating_sub(noted.elapsed()));
-    kill(pid, Signal::SIGCONT).expect("go on");
+    kill(pid, Signal::SIGCONT).expect("resume");
     cluster.wait_state(0, 1, "ready");
     cluster.wait_state(0, 2, "ready");
     nft("delete table bridge lossy");
-    assert_eq!(ids(first.wait_running("web", 6)), before, "no task was replaced");
-    assert_eq!(look(&exec_roots), containers, "no container was touched");
+    assert_eq!(ids(first.wait_running("web", 6)), before, "tasks were replaced");
+    assert_eq!(look(&exec_roots), containers, "containers were restarted");
     assert!(!first.daemon_log().contains("is Down"), "{}", first.daemon_log());
 }
 
@@ -62,14 +62,14 @@ fn short_daemon_outage_and_slow_host_move_no_task() {
     while noted.elapsed() < Duration::from_secs(3) {
         kill(slow, Signal::SIGSTOP).expect("stop");
         thread::sleep(Duration::from_millis(270));
-        kill(slow, Signal::SIGCONT).expect("go on");
+        kill(slow, Signal::SIGCONT).expect("resume");
         thread::sleep(Duration::from_millis(30));
     }
     cluster.nodes[1].start_daemon();
     cluster.wait_state(0, 1, "ready");
     cluster.wait_state(0, 2, "ready");
     let first = &cluster.nodes[0];
-    assert_eq!(ids(first.wait_running("web", 6)), before, "no task was replaced");
+    assert_eq!(ids(first.wait_running("web", 6)), before, "tasks were replaced");
     assert!(!first.daemon_log().contains("is Down"), "{}", first.daemon_log());
 }
 
@@ -86,10 +86,10 @@ fn paused_leader_marks_no_node_down() {
     kill(pid, Signal::SIGSTOP).expect("stop");
     // The leader cannot be queried during the pause.
     thread::sleep(Duration::from_secs(5));
-    kill(pid, Signal::SIGCONT).expect("go on");
+    kill(pid, Signal::SIGCONT).expect("resume");
     // A new task running on every node shows that all sessions work again.
     first.ok(&["service", "create", "-d", "--name", "all", "--mode", "global", "skep/hello"]);
     first.wait_running("all", 3);
-    assert_eq!(ids(first.wait_running("web", 6)), before, "no task was replaced");
+    assert_eq!(ids(first.wait_running("web", 6)), before, "tasks were replaced");
     assert!(!first.daemon_log().contains("is Down"), "{}", first.daemon_log());
 }

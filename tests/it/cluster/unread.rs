@@ -33,19 +33,19 @@ fn unrecorded_containers_run_until_the_leader_identifies_them() {
         }
         cluster.nodes[1].start_daemon();
         let kind = Kind::TASK;
-        cluster.nodes[1].wait("the record is there again", || {
+        cluster.nodes[1].wait("the record is rebuilt", || {
             ledger::load(&record, kind).ok().flatten().filter(|(version, _)| *version < 99)
         });
         assert_eq!(task_pid(&cluster.nodes[0].wait_running("web", 1)[0]), pid);
         assert!(lives());
-        cluster.nodes[1].wait("an answer", || cluster.nodes[1].get("127.0.0.1:8080"));
+        cluster.nodes[1].wait("a response", || cluster.nodes[1].get("127.0.0.1:8080"));
     }
 
     cluster.nodes[1].stop_daemon();
     flip(&record);
     cluster.nodes[0].ok(&["service", "rm", "web"]);
     cluster.nodes[1].start_daemon();
-    cluster.nodes[1].wait("what nobody knows is removed", || {
+    cluster.nodes[1].wait("the unknown container is removed", || {
         (!lives() && !record.parent().is_some_and(std::path::Path::exists)).then_some(())
     });
 }

@@ -58,7 +58,7 @@ impl Model {
         if let Some(snapshot) = &found.snapshot
             && snapshot.data != store(place)
         {
-            return Some(format!("snapshot {place:?} holds something else"));
+            return Some(format!("snapshot {place:?} has the wrong data"));
         }
         self.difference_behind(place, found)
     }
@@ -77,7 +77,7 @@ impl Model {
     }
 }
 
-/// What a snapshot holds.
+/// Returns the contents of the snapshot at this index and term.
 pub(super) fn store(place: (u64, u64)) -> Vec<u8> {
     format!("the store at {place:?} ").repeat(20).into_bytes()
 }
@@ -91,7 +91,7 @@ pub(super) enum Step {
     Reopen,
 }
 
-/// Random steps that a member of a cluster may take.
+/// Generates a random sequence of steps that is valid for a Raft member.
 pub(super) fn script(seed: u64, steps: usize) -> Vec<Step> {
     let mut rng = Rng::new(seed);
     let mut model = Model::default();
@@ -189,7 +189,7 @@ fn check_survivor(disk: &MemDisk, allowed: &[Model]) -> Result<(), String> {
     let (mut wal, found) = open(disk)?;
     let differences: Vec<_> = allowed.iter().map(|model| model.difference(&found)).collect();
     let Some(at) = differences.iter().position(Option::is_none) else {
-        return Err(format!("not a state that may be found: {differences:?}"));
+        return Err(format!("the recovered state is not allowed: {differences:?}"));
     };
     let mut model = allowed[at].clone();
     let data = b"after the crash".to_vec();
@@ -250,7 +250,7 @@ fn a_killed_process_and_then_a_power_cut_lose_nothing() {
             let (mut wal, found) = open(&disk).unwrap();
             let at = allowed.iter().position(|model| model.difference(&found).is_none());
             let mut model = allowed[at.expect("an allowed state")].clone();
-            // What was served once must be there after the power cut, also without a write.
+            // Recovered state must survive a power cut, even if nothing was written since.
             let early = disk.survivor(Leaves::Nothing, seed);
             if let Err(wrong) = check_survivor(&early, std::slice::from_ref(&model)) {
                 panic!("SEED={seed}: killed at call {call}, served, power cut: {wrong}");
@@ -394,7 +394,7 @@ fn closed_log_returns_an_error() {
     assert!(closed.contains("/raft is closed") && closed.contains("restart skep"), "{closed}");
     assert!(wal.save_snapshot(1, 1, b"").is_err() && wal.compact(1).is_err());
     let (_, found) = open(&disk).unwrap();
-    assert_eq!(found.entries.len(), 1, "what the disk did not keep is not served");
+    assert_eq!(found.entries.len(), 1, "the unsynced entry must not be recovered");
 }
 
 #[test]

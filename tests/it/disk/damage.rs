@@ -85,17 +85,17 @@ impl Verdict<'_> {
         };
         let now = self.states.last().unwrap();
         let kind = match now.difference(&found) {
-            None => "whole",
+            None => "intact",
             Some(_) if !found.damaged_snapshots.is_empty() => {
                 let named = found.damaged_snapshots.join(" ");
                 let place = found.snapshot.as_ref().map_or((0, 0), |s| (s.index, s.term));
                 if let Some(wrong) = now.difference_behind(place, &found) {
-                    return Err(format!("behind the older snapshot: {wrong}"));
+                    return Err(format!("after the older snapshot: {wrong}"));
                 }
                 if !named.contains(path.to_str().unwrap()) {
                     return Err(format!("the wrong snapshot is named: {named}"));
                 }
-                "from the snapshot before"
+                "previous snapshot"
             }
             Some(_) => self.earlier(&found, path)?,
         };
@@ -105,19 +105,19 @@ impl Verdict<'_> {
 
     fn earlier(&self, found: &Recovered, path: &Path) -> Result<&'static str, String> {
         if !is_newest_segment(self.files, path) {
-            return Err("a part is missing that is not at the end".to_owned());
+            return Err("entries are missing from the middle of the log".to_owned());
         }
         let known = self.states.iter().any(|state| state.difference(found).is_none());
         let bytes = &self.files[path];
         let last = bytes.windows(4).rposition(|window| window == b"SkeF").unwrap();
         match &found.cut {
-            _ if !known => Err(format!("a state that never was: {found:?}")),
+            _ if !known => Err(format!("recovered a state that never existed: {found:?}")),
             Some(cut) if !self.silent_prefix && cut.offset != u64::try_from(last).unwrap() => {
-                Err(format!("whole frames were cut off: {cut}"))
+                Err(format!("valid frames were dropped: {cut}"))
             }
-            Some(cut) if cut.path == path && found.doubt == Some(cut.index) => Ok("cut"),
+            Some(cut) if cut.path == path && found.doubt == Some(cut.index) => Ok("truncated"),
             None if self.silent_prefix => Ok("a prefix"),
-            other => Err(format!("what is missing is not told: {other:?}")),
+            other => Err(format!("the truncation is not reported: {other:?}")),
         }
     }
 
@@ -138,14 +138,14 @@ impl Verdict<'_> {
         let mut want = found.entries.clone();
         want.push(added);
         if again.entries != want || again.hard_state != found.hard_state {
-            return Err("the next opening finds something else".to_owned());
+            return Err("reopening recovers a different state".to_owned());
         }
         if again.doubt != found.doubt {
-            return Err(format!("the doubt {:?} became {:?}", found.doubt, again.doubt));
+            return Err(format!("truncation mark {:?} became {:?}", found.doubt, again.doubt));
         }
         wal.append(&[LogRecord::CutHealed]).map_err(|error| error.to_string())?;
         let (_, healed) = open(disk)?;
-        if healed.doubt.is_some() { Err("the doubt stays".to_owned()) } else { Ok(()) }
+        if healed.doubt.is_some() { Err("the mark is not cleared".to_owned()) } else { Ok(()) }
     }
 }
 
@@ -166,8 +166,8 @@ fn a_flipped_bit_anywhere_is_found() {
             }
         }
     }
-    assert!(counts["refused"] > 1_000 && counts["cut"] > 50, "{counts:?}");
-    assert!(counts["from the snapshot before"] > 500, "{counts:?}");
+    assert!(counts["refused"] > 1_000 && counts["truncated"] > 50, "{counts:?}");
+    assert!(counts["previous snapshot"] > 500, "{counts:?}");
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn a_file_cut_short_anywhere_is_found() {
             }
         }
     }
-    assert!(counts["a prefix"] >= 4 && counts["cut"] > 300, "{counts:?}");
+    assert!(counts["a prefix"] >= 4 && counts["truncated"] > 300, "{counts:?}");
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_torn_frame_in_front_of_a_whole_one_is_no_torn_tail() {
     let path = *segments(&files).last().unwrap();
     let mut changed = files.clone();
     let bytes = changed.get_mut(path).unwrap();
-    // Zeros over the middle, as a disk does that wrote the end first.
+    // Zero the middle, to simulate a disk that reordered the writes.
     let (from, to) = (bytes.len() - 120, bytes.len() - 100);
     bytes[from..to].fill(0);
     let error = open(&MemDisk::with_files(&changed, 1)).unwrap_err();
@@ -217,7 +217,7 @@ fn a_missing_segment_is_named_and_a_missing_first_one_is_noticed() {
     let mut changed = files.clone();
     changed.retain(|path, _| path != segments[0] && path.extension().is_some_and(|e| e == "seg"));
     let error = open(&MemDisk::with_files(&changed, 1)).unwrap_err();
-    assert!(error.contains("no whole snapshot reaches it"), "{error}");
+    assert!(error.contains("no intact snapshot covers the gap"), "{error}");
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn compaction_keeps_what_the_snapshot_before_the_newest_needs_and_the_hard_state
     assert_eq!(segments(&files).len(), 2, "only the first one, which the older snapshot covers");
     let (_, found) = open(&disk).unwrap();
     assert_eq!(model.difference(&found), None);
-    assert_eq!(found.hard_state.term, 7, "it was told in the removed segment");
+    assert_eq!(found.hard_state.term, 7, "the hard state must survive compaction");
     let newest = files.keys().rfind(|p| p.extension().is_some_and(|e| e == "snap")).unwrap();
     let mut changed = files.clone();
     changed.get_mut(newest).unwrap()[90] ^= 1;
@@ -322,10 +322,10 @@ fn a_damaged_snapshot_that_nothing_replaces_is_an_error() {
     let at = changed[snapshot].len() - store((7, 2)).len() / 2;
     changed.get_mut(snapshot).unwrap()[at] ^= 1;
     let error = open(&MemDisk::with_files(&changed, 1)).unwrap_err();
-    assert!(error.contains("begins behind index 7"), "{error}");
+    assert!(error.contains("starts after index 7"), "{error}");
     assert!(error.contains(snapshot.to_str().unwrap()), "{error}");
     let mut changed = files.clone();
     changed.remove(snapshot);
     let error = open(&MemDisk::with_files(&changed, 1)).unwrap_err();
-    assert!(error.contains("no whole snapshot"), "{error}");
+    assert!(error.contains("no intact snapshot"), "{error}");
 }

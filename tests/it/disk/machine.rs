@@ -51,7 +51,7 @@ fn full_tmpfs_rejects_writes_and_recovers() {
                 Ok(()) => last += 1,
                 Err(error) => break error,
             }
-            assert!(last < 40, "2 MiB hold no 40 entries of 100 kB");
+            assert!(last < 40, "the disk never filled up");
         };
         assert!(last >= 10, "{last} entries fit");
         assert!(error.is_full() && error.to_string().contains("no space left for the log"));
@@ -63,13 +63,13 @@ fn full_tmpfs_rejects_writes_and_recovers() {
             assert!(wal.append(&[entry(last + 1, 10)]).unwrap_err().is_full());
         }
         assert!((8..12).contains(&(last - before)), "{} urgent ones", last - before);
-        assert_eq!(wal.reserve(), 0, "given up");
+        assert_eq!(wal.reserve(), 0, "the reserve must be released");
         std::fs::write(&hog, vec![1; 3 << 20]).unwrap_err();
         let old: Option<Vec<u8>> = ledger::read(&dir.0.join("state"), Kind::NODE, 1).unwrap();
         assert_eq!(old, None);
         let refused = ledger::write(&dir.0.join("state"), Kind::NODE, 1, &vec![1u8; 1 << 20]);
         assert!(refused.unwrap_err().is_full());
-        assert!(!dir.0.join("state.tmp").exists(), "what is not written takes no space");
+        assert!(!dir.0.join("state.tmp").exists(), "a failed write must leave no file");
         let full = wal.append(&[entry(last + 1, 200_000)]).unwrap_err();
         assert!(full.is_full(), "{full}");
         // A restart on the full disk serves everything.
@@ -85,7 +85,7 @@ fn full_tmpfs_rejects_writes_and_recovers() {
         wal.save_snapshot(last + 1, 1, b"").unwrap();
         assert_eq!(wal.compact(last + 1).unwrap(), 1);
         wal.append(&[entry(last + 3, 10)]).unwrap();
-        assert_eq!(wal.reserve(), RESERVE_BYTES, "set aside again");
+        assert_eq!(wal.reserve(), RESERVE_BYTES, "the reserve must be restored");
         drop(wal);
         let (_, found) = Wal::open(&dir.0, &key).unwrap();
         assert_eq!(found.entries.len(), 2);
@@ -132,7 +132,7 @@ fn killed_at_every_point_nothing_acknowledged_is_lost() {
         for pass in [1, 3, 11] {
             let dir = TempDir::new();
             let child = Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "disk::machine::killed_child", "--ignored", "--nocapture"])
+                .args(["--exact", "disk::real_fs::killed_child", "--ignored", "--nocapture"])
                 .env("SKEP_TEST_DIR", &dir.0)
                 .env("SKEP_FAILPOINT", format!("{}:{pass}", point.name()))
                 .output()
@@ -217,13 +217,13 @@ fn key_is_private_and_not_regenerated_if_a_log_exists() {
         .unwrap()
         .map(|entry| std::fs::read(entry.unwrap().path()).unwrap());
     let needle = [0x5a; 10];
-    assert!(text.into_iter().all(|bytes| !bytes.windows(10).any(|w| w == needle)), "not sealed");
+    assert!(text.into_iter().all(|bytes| !bytes.windows(10).any(|w| w == needle)), "plaintext");
 
     let (_, found) = Wal::open(&dir.0, &load_or_create_key(&dir.0).unwrap()).unwrap();
     assert_eq!(found.entries.len(), 1);
     let other = Wal::open(&dir.0, &LogKey::new([1; 32])).unwrap_err();
     let source = std::error::Error::source(&other).unwrap().to_string();
-    assert!(source.contains("seal does not open: another key"), "{source}");
+    assert!(source.contains("authentication failed: the key is wrong"), "{source}");
     std::fs::remove_file(&file).unwrap();
     let missing = load_or_create_key(&dir.0).unwrap_err().to_string();
     assert!(missing.contains("log.key is missing"), "{missing}");

@@ -172,7 +172,7 @@ fn a_member_that_babbles() {
         for round in 0.. {
             let enough = round >= 1_500 && said.len() > 50;
             if enough || begun.elapsed() > PATIENCE {
-                assert!(enough, "{} answers in {round} rounds", said.len());
+                assert!(enough, "{} responses in {round} rounds", said.len());
                 break;
             }
             let message = said.get(below(&mut rng, said.len().max(1)));
@@ -183,7 +183,7 @@ fn a_member_that_babbles() {
         for host in [1, 2] {
             let begun = Instant::now();
             while hostile.say(&[host], &killers()[0]).is_empty() {
-                assert!(begun.elapsed() < PATIENCE, "{host} does not answer");
+                assert!(begun.elapsed() < PATIENCE, "{host} does not respond");
             }
         }
         assert_eq!(bed.count(Counter::Restarted), 0);
@@ -222,7 +222,7 @@ fn who_is_spoken_for_by_another_speaks_up() {
         // Complete the handshake first. Until then, outgoing messages are queued.
         let begun = Instant::now();
         while hostile.say(&[2], &killers()[0]).is_empty() {
-            assert!(begun.elapsed() < PATIENCE, "it does not answer");
+            assert!(begun.elapsed() < PATIENCE, "it does not respond");
             std::thread::sleep(Duration::from_millis(10));
         }
         hostile.say(&[2], &ack(&[section("node1", 1, 1), version]));
@@ -249,7 +249,7 @@ fn packets_without_the_key_have_no_effect() {
         let received = || bed.nodes[&1].counters().get(Counter::Received);
         let (enough, begun) = (received() + 1_000, Instant::now());
         while received() < enough {
-            assert!(begun.elapsed() < PATIENCE, "it is not looked at");
+            assert!(begun.elapsed() < PATIENCE, "the packets were not received");
             // Send fewer packets than the kernel buffers for a busy receiver.
             for _ in 0..50 {
                 let len = rng.below(1_600);
@@ -321,7 +321,7 @@ fn forged_gossip_does_not_reschedule_tasks() {
         assert!(cluster.states(0).iter().all(|(_, state)| state != "down"));
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert!(heard > 10, "{heard} answers: nobody took it for a member");
+    assert!(heard > 10, "{heard} responses: the peer was not accepted as a member");
     assert_eq!(tasks(), before);
     assert!(!cluster.nodes.iter().any(crate::node::Node::daemon_has_ended));
 }

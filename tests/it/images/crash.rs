@@ -146,15 +146,15 @@ fn killed_at_any_moment_the_store_is_whole() {
         let mut told = BufReader::new(child.stdout.take().unwrap()).lines();
         for _ in 0..=rng.below(4) {
             let found = told.by_ref().find(|line| line.as_ref().unwrap().contains(LOADED));
-            assert!(found.is_some(), "the child ended by itself");
+            assert!(found.is_some(), "the child exited early");
         }
         std::thread::sleep(Duration::from_micros(rng.below(120_000)));
-        assert!(child.try_wait().unwrap().is_none(), "the child ended by itself");
+        assert!(child.try_wait().unwrap().is_none(), "the child exited early");
         child.kill().unwrap();
         child.wait().unwrap();
         let store = open(&root);
         check_whole(&store, &root);
         seen += store.list().len();
     }
-    assert!(seen > 0, "no round left an image to look at");
+    assert!(seen > 0, "no round left an image to check");
 }

@@ -16,7 +16,7 @@ fn refused(store: &ImageStore, dir: &Dir, what: &str, archive: &[u8], want: &str
     let text = error.to_string();
     assert!(text.contains(want), "{what}: {text:?} has no {want:?}");
     assert_eq!(error.kind(), ErrorKind::Invalid, "{what}");
-    assert_eq!(inventory(&dir.path("store")), before, "{what} left something");
+    assert_eq!(inventory(&dir.path("store")), before, "{what} left files behind");
     assert!(store.list().is_empty(), "{what}");
 }
 
@@ -188,7 +188,7 @@ fn archive_digests_are_verified() {
     refused_archives(vec![
         ("no layer", no_layer, "not in it"),
         ("other layer", with(&named, &other, &honest), "should have digest"),
-        ("name lies", with(&wrong, &layer, &list(&wrong, "a:1", &["l"])), "should have digest"),
+        ("wrong name", with(&wrong, &layer, &list(&wrong, "a:1", &["l"])), "should have digest"),
         ("none", with(&named, &layer, &list(&named, "a:1", &[])), "names 1 layers, but it has 0"),
         ("bad name", with(&named, &layer, &list(&named, "UP", &["l"])), "must be lowercase"),
         ("path out", with(&named, &layer, &list("../../x", "a:1", &["l"])), "leaves the archive"),
@@ -206,13 +206,13 @@ fn escaping_or_truncated_archives_are_rejected() {
         ("nothing", archive_of(&[]), "neither manifest.json"),
         ("no tar", b"hello world, no archive at all".repeat(100), "not a tar archive"),
         ("entry out", archive_of(&[("../x", b"x")]), "leaves the archive"),
-        ("twice", archive_of(&[("a", b"x"), ("./a", b"y")]), "there twice"),
-        ("link out", link("../../../etc/passwd").end(), "links out"),
-        ("absolute link", link("/etc/passwd").end(), "links out"),
+        ("twice", archive_of(&[("a", b"x"), ("./a", b"y")]), "duplicate entry name"),
+        ("link out", link("../../../etc/passwd").end(), "link escapes the archive"),
+        ("absolute link", link("/etc/passwd").end(), "link escapes the archive"),
         ("link loop", link("b").symlink("b", name).end(), "neither"),
         ("device", Tar::default().raw(&device, b"").end(), "device"),
         ("no json", archive_of(&[(name, b"{")]), "invalid manifest.json"),
-        ("size lies", Tar::default().raw(&lie, b"x").end(), "middle"),
+        ("wrong size", Tar::default().raw(&lie, b"x").end(), "middle"),
         ("torn gzip", gzip(&honest)[..200].to_vec(), "cannot read the archive"),
     ]);
 }

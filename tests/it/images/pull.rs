@@ -140,7 +140,7 @@ fn interrupted_download_resumes() {
             .filter(|request| request.path.contains("/blobs/"))
             .collect();
         let asked = blobs.iter().filter_map(|request| request.headers.get("range")).count();
-        assert_eq!(asked, 3, "each further try asks for the rest");
+        assert_eq!(asked, 3, "each retry must request a range");
         assert_eq!(store.resolve(&name).unwrap().size, 3 << 20);
     }
 }
@@ -191,10 +191,10 @@ fn registry_content_is_verified() {
         ("shorter blob", damage(&blob, &|b| b.truncate(9_000)), "closed too early"),
         ("flipped config", damage(config_path, &|b| b[5] ^= 1), "failed verification"),
         ("no json", damage(&manifest_path, &|b| b[0] = b'x'), "invalid manifest of"),
-        ("manifest says less", replace(&size, "\"size\":5000"), "failed verification"),
-        ("manifest says more", replace(&size, "\"size\":500000"), "closed too early"),
+        ("size too small", replace(&size, "\"size\":5000"), "failed verification"),
+        ("size too large", replace(&size, "\"size\":500000"), "closed too early"),
         (
-            "manifest says far too much",
+            "size over the limit",
             replace(&size, "\"size\":99999999999999"),
             "exceeds the limit",
         ),
@@ -216,7 +216,7 @@ fn registry_content_is_verified() {
         let error = store.pull(&reference, None, &mut |_| {}).expect_err(what);
         assert!(error.to_string().contains(want), "{what}: {error}");
         if error.kind() == ErrorKind::Invalid {
-            assert_eq!(inventory(&dir.path("store")), before, "{what} left something");
+            assert_eq!(inventory(&dir.path("store")), before, "{what} left files behind");
         }
         assert!(store.list().is_empty(), "{what}");
     }
@@ -392,7 +392,7 @@ fn pull_handles_missing_images_and_transient_errors() {
     let error = pull(&store, &format!("{}/a:1", down.address)).0.unwrap_err();
     assert!(error.contains("answered 500: out of\\norder"), "{error}");
     let manifests = down.requests().iter().filter(|r| r.path.contains("manifests")).count();
-    assert_eq!(manifests, 5, "tries are bounded");
+    assert_eq!(manifests, 5, "retries must be bounded");
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let reference = Reference::parse(&format!("{closed}/a:1")).unwrap();
     let error = store.pull(&reference, None, &mut |_| {}).unwrap_err();

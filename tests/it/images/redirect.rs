@@ -80,5 +80,5 @@ fn credentials_follow_same_host_redirects_but_not_to_blob_storage() {
     let dir = Dir::new();
     let reference = Reference::parse(&format!("{}/old:1", fake.address)).unwrap();
     open(&dir.path("store")).pull(&reference, Some(&credentials()), &mut |_| {}).unwrap();
-    assert_eq!(storage.requests().len(), 2, "the configuration and the layer come from there");
+    assert_eq!(storage.requests().len(), 2, "the configuration and the layer come from storage");
 }

@@ -50,7 +50,7 @@ impl Registry {
         let mut registry = Self { child, address, _dir: dir };
         let deadline = Instant::now() + Duration::from_secs(30);
         while TcpStream::connect(address).is_err() {
-            assert!(registry.child.try_wait().unwrap().is_none(), "the registry ended");
+            assert!(registry.child.try_wait().unwrap().is_none(), "the registry exited");
             assert!(Instant::now() < deadline, "the registry does not listen");
             std::thread::sleep(Duration::from_millis(10));
         }

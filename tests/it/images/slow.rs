@@ -53,14 +53,14 @@ fn pull_from_too_slow_registry_is_aborted() {
     let (layer, blob) = trickling(trickle(10), |path, layer| path == layer);
     let error = pull(&store, &format!("{}/a:1", layer.address)).0.unwrap_err();
     let host = layer.address;
-    assert!(error.contains(&format!("see to the network between here and {host}")), "{error}");
-    assert!(error.contains("less than 1000 is given up"), "{error}");
+    assert!(error.contains(&format!("check the network between here and {host}")), "{error}");
+    assert!(error.contains("below the minimum of 1000"), "{error}");
     let tries = layer.requests().iter().filter(|request| request.path == blob).count();
-    assert_eq!(tries, 2, "it is tried again, and not for ever");
+    assert_eq!(tries, 2, "retries must be bounded");
     let (manifest, _) = trickling(trickle(1), |path, _| path.contains("/manifests/"));
     let error = pull(&store, &format!("{}/a:1", manifest.address)).0.unwrap_err();
     assert!(error.starts_with("cannot get manifest http://"), "{error}");
-    assert!(error.contains("given up"), "{error}");
+    assert!(error.contains("timed out"), "{error}");
 }
 
 #[test]
@@ -81,14 +81,14 @@ fn slow_download_releases_its_permit() {
         let both = [0, 1].map(|_| scope.spawn(|| pull(&store, &name).0));
         let deadline = Instant::now() + Duration::from_secs(30);
         while !slow.requests().iter().any(|request| request.path == blob) {
-            assert!(Instant::now() < deadline, "the slow one is asked");
+            assert!(Instant::now() < deadline, "the slow layer was not requested");
             std::thread::yield_now();
         }
         let got = pull(&store, &format!("{}/b:1", fast.address)).0;
         let is_slow_still = !both.iter().any(|thread| thread.is_finished());
         until.store(true, Ordering::SeqCst);
         got.unwrap();
-        assert!(is_slow_still, "the other one did not wait for it");
+        assert!(is_slow_still, "the fast pull waited for the slow one");
         for thread in both {
             thread.join().unwrap().unwrap();
         }
@@ -156,7 +156,7 @@ fn cancelled_pull_stops() {
         let ended = pulling.join().unwrap();
         until.store(true, Ordering::SeqCst);
         let error = ended.unwrap_err().to_string();
-        assert!(begun && error.ends_with("nobody waits for it any more"), "{error}");
+        assert!(begun && error.ends_with("the pull was cancelled"), "{error}");
     });
 }
 

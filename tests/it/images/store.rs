@@ -80,11 +80,11 @@ fn removal_uses_docker_messages_and_keeps_needed_layers() {
     );
 
     let lease = store.lease(c.id).unwrap();
-    assert!(store.remove("c:1", false, &nobody).is_err(), "a lease keeps it");
+    assert!(store.remove("c:1", false, &nobody).is_err(), "a lease must block removal");
     drop(lease);
     let removed = store.remove("c:1", false, &nobody).unwrap();
     assert_eq!(removed[..2], [untagged("c:1"), Removed::Deleted(c.id)]);
-    assert_eq!(removed.len(), 3, "its own layer goes, the shared one stays: {removed:?}");
+    assert_eq!(removed.len(), 3, "only the unshared layer is removed: {removed:?}");
     assert_eq!(removed[0].to_string(), "Untagged: c:1");
     assert_eq!(removed[1].to_string(), format!("Deleted: {}", c.id));
     assert_eq!(store.layers(&a).unwrap().iter().filter(|path| path.is_dir()).count(), 2);
@@ -168,7 +168,7 @@ fn prune_in_a_loop_during_a_hundred_pulls_and_creates_loses_nothing() {
             retries.fetch_add(1, Ordering::Relaxed);
         };
         check(id);
-        used.lock().unwrap().insert(puller, id); // The task's folder.
+        used.lock().unwrap().insert(puller, id); // Stands in for the task directory.
         drop(lease);
         check(id);
         used.lock().unwrap().remove(&puller);
@@ -215,10 +215,10 @@ fn corrupt_files_are_detected_and_rebuilt_from_copies() {
     let path = root.join("records").join(whole.id.hex());
 
     flip(&path);
-    assert_eq!(record(&open(&root)), whole, "made again of the blobs");
+    assert_eq!(record(&open(&root)), whole, "rebuilt from the blobs");
     fs::write(&path, b"").unwrap();
-    assert_eq!(record(&open(&root)), whole, "torn to nothing");
-    assert!(path.metadata().unwrap().len() > 0, "and written again");
+    assert_eq!(record(&open(&root)), whole, "rebuilt after truncation");
+    assert!(path.metadata().unwrap().len() > 0, "the record must be rewritten");
     flip(&root.join("names"));
     assert_eq!(record(&open(&root)).id, whole.id, "from the copy of the names");
     assert!(open(&root).resolve("b:1").is_err(), "the copy is from before the last change");
@@ -227,7 +227,7 @@ fn corrupt_files_are_detected_and_rebuilt_from_copies() {
     let note = root.join("layers").join(whole.layers[0].diff_id.hex()).join("layer");
     flip(&note);
     flip(&path);
-    assert_eq!(record(&open(&root)), whole, "the layer's note is measured again");
+    assert_eq!(record(&open(&root)), whole, "layer metadata must be rebuilt");
     // A layer that is gone is unpacked again from its blob; a damaged blob is not used.
     let layer = root.join("layers").join(whole.layers[0].diff_id.hex());
     let store = open(&root);
@@ -428,7 +428,7 @@ fn the_program_packs_itself_and_runs_as_process_one() {
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
     let init: i32 = children.trim().parse().unwrap();
     kill(Pid::from_raw(init), Signal::SIGTERM).unwrap();
-    assert!(child.0.wait().unwrap().success(), "SIGTERM ends it although it is process 1");
+    assert!(child.0.wait().unwrap().success(), "PID 1 must exit on SIGTERM");
 
     // After an upgrade, a new image takes the tag and the old image can be pruned.
     fs::remove_file(&program).unwrap();

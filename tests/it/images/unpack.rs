@@ -113,8 +113,8 @@ fn all_entry_types_and_attributes_are_preserved() {
     assert_eq!((mode("bin/su"), meta("bin/su").uid(), meta("bin/su").gid()), (0o4755, 3, 4));
     assert_eq!(meta("bin/su").ino(), meta("bin/su2").ino());
     assert_eq!(meta("bin/su").ino(), meta("bin/su3").ino());
-    assert_eq!(meta("bin/link").ino(), meta("bin/link2").ino(), "a link to a link is no copy");
-    assert_eq!(meta("bin").mtime(), 1_600_000_000, "what is put into a directory keeps its time");
+    assert_eq!(meta("bin/link").ino(), meta("bin/link2").ino(), "hard link to a symlink");
+    assert_eq!(meta("bin").mtime(), 1_600_000_000, "directory mtime must be preserved");
     assert_eq!(mode("tmp"), 0o1777);
     assert!(meta("null").file_type().is_char_device());
     assert_eq!(
@@ -138,7 +138,7 @@ fn all_entry_types_and_attributes_are_preserved() {
     let root = root.display().to_string();
     let shown = run("tar", &["--xattrs", "--xattrs-include=*", "-C", &root, "-cf", "-", "capable"]);
     assert!(shown.contains("security.capability") && shown.contains("user.own=value"));
-    assert!(!shown.contains("overlay"), "overlayfs's own attributes never come from outside");
+    assert!(!shown.contains("overlay"), "overlayfs attributes must be dropped");
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn repeated_layer_is_mounted_at_its_last_position() {
         .end();
     let layers = unpack(&store, &[base, twice.clone(), between, twice]);
     assert_eq!(layers.len(), 3);
-    assert_eq!(store.resolve("test:1").unwrap().layers.len(), 4, "the image has four all the same");
+    assert_eq!(store.resolve("test:1").unwrap().layers.len(), 4, "the record lists four");
     let overlay = Overlay::new(&dir.path("mnt"), &layers);
     let files: Vec<String> = listing(&overlay.0).into_keys().collect();
     assert_eq!(files, ["d", "d/between", "d/own", "f", "opaque", "opaque/own"]);

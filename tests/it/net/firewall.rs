@@ -52,10 +52,10 @@ fn behind_a_firewall_tasks_reach_names_services_each_other_and_the_outside() {
         });
         let reaches = |host| inside(&a, || dial(Ipv4Addr::new(192, 0, 2, host), 80)).is_some();
         assert!(reaches(9));
-        assert!(!reaches(8), "what the user forbids stays forbidden");
+        assert!(!reaches(8), "the user's drop rule must still apply");
         assert_eq!(node.net.warnings(), [""; 0]);
         node.net.teardown_all().unwrap();
-        assert_eq!(rules(), before, "nothing is left in the firewall");
+        assert_eq!(rules(), before, "teardown must restore the firewall");
     });
 }
 
@@ -94,7 +94,7 @@ fn a_firewall_that_is_started_later_lets_tasks_out_too() {
             sh(change);
             let until = Instant::now() + Duration::from_secs(20);
             while !reaches() {
-                assert!(Instant::now() < until, "no way out after: {change}");
+                assert!(Instant::now() < until, "no outbound access after: {change}");
             }
         }
     });

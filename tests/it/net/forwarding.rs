@@ -6,7 +6,7 @@ use crate::node::Node;
 const SETTING: &str = "/proc/sys/net/ipv4/ip_forward";
 const LAN_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
-/// Another machine, connected to the node's interface `link`.
+/// Another host, connected to the node's interface `link`.
 struct Neighbour(Root);
 
 impl Neighbour {
@@ -20,7 +20,7 @@ impl Neighbour {
         new
     }
 
-    /// A machine on a second network that uses the node as its router to the LAN.
+    /// A host on a second network that uses the node as its router to the LAN.
     fn behind_node(root: &Root, ip_forward: &str) -> Self {
         fs::write(SETTING, ip_forward).unwrap();
         inside(&cable(root), || sh("ip route add default via 192.0.2.1"));

@@ -56,7 +56,7 @@ fn egress_network_isolates_tasks_and_internal_network_blocks_the_host() {
         // Repeat after the table is rebuilt from kernel state.
         for net in [net, root.open()] {
             assert_eq!(dial(address(8, 2), 80), Some(gateway.to_string()), "host to task");
-            assert_eq!(inside(&a.netns, || dial(address(8, 3), 80)), None, "apart");
+            assert_eq!(inside(&a.netns, || dial(address(8, 3), 80)), None, "isolated tasks");
             assert_eq!(inside(&a.netns, || dial(gateway, 81)), Some(String::new()), "to the host");
             assert_eq!(dial(address(9, 4), 80), Some(gateway.to_string()), "host to task");
             assert_eq!(inside(&c.netns, || dial(address(9, 5), 80)), Some("10.210.9.4".into()));

@@ -129,7 +129,7 @@ pub(super) fn hear(to: Ipv4Addr, port: u16) -> io::Result<String> {
 /// Returns the error of a connection attempt that must fail.
 fn refusal(to: Ipv4Addr, port: u16) -> ErrorKind {
     let dialled = TcpStream::connect_timeout(&(to, port).into(), PATIENCE);
-    dialled.expect_err("nobody may answer").kind()
+    dialled.expect_err("the connection must fail").kind()
 }
 
 pub(super) fn ask(to: Ipv4Addr, port: u16, text: &[u8]) -> io::Result<(usize, String)> {
@@ -219,7 +219,7 @@ fn proxy_binds_the_mesh_port_once_it_is_free() {
         let answers = || TcpStream::connect_timeout(&web, Duration::from_secs(1)).is_ok();
         // A child that another test has just forked holds the socket until it execs.
         while !inside(&a, answers) {
-            assert!(Instant::now() < until, "the port is free, and the proxy does not take it");
+            assert!(Instant::now() < until, "the proxy did not bind the free port");
             node.apply();
         }
     });
@@ -423,7 +423,7 @@ fn one_task_cannot_exhaust_the_connection_limit() {
             // Connections beyond the task's share may be reset before `connect` returns.
             let open = (0..80).filter_map(|_| TcpStream::connect(published).ok());
             let open: Vec<TcpStream> = open.collect();
-            assert!(open.len() >= 16, "its part: {}", open.len());
+            assert!(open.len() >= 16, "too few connections: {}", open.len());
             inside(&other, || assert_eq!(hear(address(1, 200), 80).unwrap(), "10.210.1.2"));
         });
     });
@@ -463,17 +463,17 @@ fn external_names_are_forwarded_to_the_hosts_resolvers() {
         let gateway = node.net.names().gateway;
         let dig = format!("dig +noedns +time=5 +tries=1 @{gateway} example.org");
         let said = inside(&shut, || sh(&dig));
-        assert!(said.contains("status: SERVFAIL"), "without a way out: {said}");
+        assert!(said.contains("status: SERVFAIL"), "no outbound access: {said}");
         inside(&a, || {
             let dig = format!("dig +noedns +time=5 +tries=1 +short @{gateway} example.org");
             for _ in 0..3 {
                 assert_eq!(sh(&dig).trim(), "192.0.2.77");
             }
         });
-        assert_eq!(asked.load(Ordering::Relaxed), 1, "the others are answered from what was kept");
-        assert!(silent.recv(&mut [0]).is_ok(), "it was asked, and not waited for long");
+        assert_eq!(asked.load(Ordering::Relaxed), 1, "repeated queries must hit the cache");
+        assert!(silent.recv(&mut [0]).is_ok(), "the unresponsive server must be tried");
         let dig = format!("dig +noedns +time=5 +tries=1 +short @{gateway} next.example.org");
         assert_eq!(inside(&a, || sh(&dig)).trim(), "192.0.2.77");
-        assert!(silent.recv(&mut [0]).is_err(), "the one that answered is asked first");
+        assert!(silent.recv(&mut [0]).is_err(), "the working server must be tried first");
     });
 }

@@ -35,7 +35,7 @@ fn port_in_use_is_reported_and_opened_once_free() {
             "port 80/tcp is already in use by another program; stop it or publish another port"
         );
         assert_eq!(name_at("127.0.0.1:82").unwrap(), "one");
-        assert_eq!(world.try_routes(routes).errors.len(), 2, "told again with each table");
+        assert_eq!(world.try_routes(routes).errors.len(), 2, "errors must be reported for each table");
         drop(held);
         // A child that another test has just forked holds the socket until it execs.
         eventually("the port is free", || world.try_routes(routes).errors.len() == 1);
@@ -53,7 +53,7 @@ fn restarted_daemon_reconnects_without_disrupting_the_proxy() {
         let mut open = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut open, 3).unwrap(), "one");
         world.plane = None;
-        assert_eq!(name_at("127.0.0.1:80").unwrap(), "one", "it serves while nobody is there");
+        assert_eq!(name_at("127.0.0.1:80").unwrap(), "one", "the proxy must serve without a daemon");
         world.plane = Some(Dataplane::connect_or_spawn(world.config("build-1")).unwrap());
         assert_eq!(world.pid(), pid);
         world.routes(&[(tcp(80), &[server]), (tcp(81), &[server])]);
@@ -73,7 +73,7 @@ fn a_proxy_that_died_is_replaced_and_gets_the_routes() {
         let pid = world.pid();
         let target = nix::unistd::Pid::from_raw(pid.try_into().unwrap());
         kill(target, Signal::SIGKILL).unwrap();
-        eventually("it is dead", || !is_running(pid));
+        eventually("the proxy dies", || !is_running(pid));
         let stats = world.plane().stats().unwrap();
         assert_ne!(world.pid(), pid);
         assert_eq!(stats.routes.len(), 1);
@@ -127,18 +127,18 @@ fn shutdown_ends_it_and_drain_lets_connections_end() {
         assert_eq!(read_name(&mut open, 3).unwrap(), "one");
         world.plane.take().unwrap().shutdown(true).unwrap();
         let refused = || TcpStream::connect("127.0.0.1:80").is_err();
-        eventually("it does not listen", refused);
+        eventually("the listener closes", refused);
         open.write_all(b"yes").unwrap();
         assert_eq!(read_name(&mut open, 3).unwrap(), "yes");
         assert!(is_running(pid));
         drop(open);
-        eventually("it has ended", || !is_running(pid));
+        eventually("the proxy exits", || !is_running(pid));
         assert!(!world.socket().exists());
 
         world.plane = Some(Dataplane::connect_or_spawn(world.config("build-1")).unwrap());
         let pid = world.pid();
         world.plane.take().unwrap().shutdown(false).unwrap();
-        eventually("it has ended", || !is_running(pid));
+        eventually("the proxy exits", || !is_running(pid));
     });
 }
 
@@ -149,8 +149,8 @@ fn load(stop: &Arc<AtomicBool>, answered: &Arc<AtomicU64>) -> Vec<std::thread::J
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let mut stream = connect("127.0.0.1:80");
-                stream.write_all(b"hey").expect("a client could not ask");
-                assert_eq!(read_name(&mut stream, 6).expect("no answer"), "onehey");
+                stream.write_all(b"hey").expect("cannot send the request");
+                assert_eq!(read_name(&mut stream, 6).expect("no response"), "onehey");
                 answered.fetch_add(1, Ordering::Relaxed);
             }
         })
@@ -187,15 +187,15 @@ fn a_new_binary_takes_over_under_load_without_one_error() {
             client.join().expect("a client saw an error");
         }
         let in_the_middle = &pids[1..pids.len() - 1];
-        eventually("those without connections have ended", || {
+        eventually("proxies without connections exit", || {
             in_the_middle.iter().all(|pid| !is_running(*pid))
         });
-        assert!(is_running(first), "it has a connection");
+        assert!(is_running(first), "the first proxy must still be draining");
         old.write_all(b"yes").unwrap();
         assert_eq!(read_name(&mut old, 3).unwrap(), "yes");
         assert_eq!(name_at("127.0.0.1:1234").unwrap(), "one");
         drop(old);
-        eventually("the first one has ended", || !is_running(first));
+        eventually("the first proxy exits", || !is_running(first));
         world.routes(&routes);
         assert!(world.socket().exists());
     });
@@ -244,7 +244,7 @@ fn a_shutdown_reaches_a_proxy_that_drains() {
         }
         assert!(is_running(first));
         world.plane.take().unwrap().shutdown(false).unwrap();
-        eventually("the first one has ended", || !is_running(first));
+        eventually("the first proxy exits", || !is_running(first));
         assert!(open.read(&mut [0]).is_ok_and(|n| n == 0) || open.read(&mut [0]).is_err());
     });
 }
@@ -266,11 +266,11 @@ fn takeover_completes_after_its_parent_is_killed() {
             .spawn()
             .unwrap();
         let children = format!("/proc/{0}/task/{0}/children", waiting.id());
-        eventually("it has begun", || !std::fs::read_to_string(&children).unwrap().is_empty());
+        eventually("the takeover starts", || !std::fs::read_to_string(&children).unwrap().is_empty());
         waiting.kill().unwrap();
         waiting.wait().unwrap();
         signal(Signal::SIGCONT);
-        eventually("the old one has left", || !is_running(old));
+        eventually("the old proxy exits", || !is_running(old));
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
         world.plane = Dataplane::connect(world.config("build-2")).unwrap();
         assert_eq!(world.plane().welcome().unwrap().build, "build-2");
@@ -352,7 +352,7 @@ fn hostile_packets_are_refused_and_change_nothing() {
         let busy = crowd[19].recv(until).unwrap().message;
         assert!(matches!(busy, Message::Refused(r) if r.reason == Reason::Busy));
         drop(crowd);
-        eventually("nothing is left", || descriptors(world.pid()) == before);
+        eventually("all descriptors are closed", || descriptors(world.pid()) == before);
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
         assert!(world.plane().stats().unwrap().totals.refused >= packets.len() as u64);
     });

@@ -137,7 +137,7 @@ fn bodies_pass_unchanged_between_nodes_and_connections_are_used_again() {
         let task = after_the_end("127.0.0.1:0");
         lan.publish_everywhere(&[(1, task)]);
         lan.enter(0);
-        eventually("a connection is there before it is needed", || lan.peer(0, 1).links == 1);
+        eventually("a spare tunnel is open", || lan.peer(0, 1).links == 1);
         let lengths = [0, 1, 1_000, 16_381, 16_382, 65_536, 1 << 20, 9_000_000];
         for length in lengths {
             let mut stream = connect("127.0.0.1:80");
@@ -184,7 +184,7 @@ fn concurrent_clients_are_served_with_a_spare_connection() {
         for client in &mut clients {
             assert_eq!(read_name(client, 3).unwrap(), "one");
         }
-        eventually("a silent node can be asked", || lan.peer(0, 1).links > CLIENTS as u64);
+        eventually("a spare tunnel is open", || lan.peer(0, 1).links > CLIENTS as u64);
     });
 }
 
@@ -222,7 +222,7 @@ fn half_closes_and_resets_propagate_between_nodes() {
             let mut stream = connect("127.0.0.1:80");
             stream.write_all(b"mine").unwrap();
             let mut words = [0; 10];
-            stream.read_exact(&mut words).expect("what came before the reset arrives");
+            stream.read_exact(&mut words).expect("data sent before the reset");
             assert_eq!(words, *b"last words");
             assert_eq!(stream.read(&mut words).unwrap_err().kind(), ErrorKind::ConnectionReset);
 
@@ -245,7 +245,7 @@ fn half_closes_and_resets_propagate_between_nodes() {
             let plane = lan.nodes[node].world.plane();
             eventually("no flow is left", || plane.stats().unwrap().totals.flows == 0);
         }
-        assert!(lan.peer(0, 1).links <= 3, "a stream that was reset leaves its connection sound");
+        assert!(lan.peer(0, 1).links <= 3, "a reset stream must not close its tunnel");
     });
 }
 
@@ -287,7 +287,7 @@ fn node_link_failure_affects_only_its_accepted_connections() {
         let (mut open, mut names) = (Vec::new(), Vec::new());
         let count = |names: &[String], of: &str| names.iter().filter(|name| *name == of).count();
         // A client that waits too long for the first connection to one node is sent to the other.
-        eventually("both have some", || {
+        eventually("both tasks have connections", || {
             let mut stream = connect("127.0.0.1:80");
             names.push(read_name(&mut stream, 3).unwrap());
             open.push(stream);
@@ -341,7 +341,7 @@ fn requests_fail_only_where_the_lost_node_had_taken_them() {
             })
         };
         let clients: Vec<_> = (0..12).map(client).collect();
-        eventually("both are at work", || lan.peer(0, 1).accepted > 50);
+        eventually("the node accepts streams", || lan.peer(0, 1).accepted > 50);
         setns(&lan.bridge, CloneFlags::CLONE_NEWNET).unwrap();
         ip(&["link", "set", "port1", "down"]);
         std::thread::sleep(Duration::from_secs(1));
@@ -376,17 +376,17 @@ fn concurrent_clients_are_balanced_and_single_client_stays_local() {
             lan.enter(node);
             for node in &mut lan.nodes {
                 let plane = node.world.plane();
-                eventually("all are gone", || plane.stats().unwrap().totals.flows == 0);
+                eventually("no flow is left", || plane.stats().unwrap().totals.flows == 0);
             }
             for _ in 0..20 {
                 let name = name_at("127.0.0.1:80").unwrap();
                 let here: &[&str] = if node == 0 { &["aaa", "bbb"] } else { &["eee"] };
                 assert!(
                     here.contains(&name.as_str()),
-                    "a lone client on node {node} came to {name}"
+                    "a single client on node {node} reached {name}"
                 );
                 let plane = lan.nodes[node].world.plane();
-                eventually("it is gone", || plane.stats().unwrap().totals.flows == 0);
+                eventually("the flow closes", || plane.stats().unwrap().totals.flows == 0);
             }
             let mut counts = std::collections::BTreeMap::<String, usize>::new();
             let mut held = Vec::new();
@@ -427,10 +427,10 @@ fn a_slow_reader_on_another_node_is_waited_for() {
             let now = passed(&mut lan);
             now > 0 && std::mem::replace(&mut before, now) == now
         });
-        assert!(passed(&mut lan) < LENGTH as u64, "what is not read is not taken");
+        assert!(passed(&mut lan) < LENGTH as u64, "no backpressure");
         for (node, before) in lan.nodes.iter().zip(memory) {
             let more = private_kib(node.world.pid()).saturating_sub(before);
-            assert!(more < 4_096, "a proxy keeps {more} KiB for it");
+            assert!(more < 4_096, "a proxy buffers {more} KiB");
         }
         for _ in 0..10 {
             let mut quick = connect("127.0.0.1:80");

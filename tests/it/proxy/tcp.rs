@@ -173,13 +173,13 @@ fn a_reset_is_a_reset_on_the_other_side() {
         let mut stream = connect("127.0.0.1:80");
         stream.write_all(b"mine").unwrap();
         let mut words = [0; 10];
-        stream.read_exact(&mut words).expect("what came before the reset arrives");
+        stream.read_exact(&mut words).expect("data sent before the reset");
         assert_eq!(words, *b"last words");
         assert_eq!(stream.read(&mut words).unwrap_err().kind(), ErrorKind::ConnectionReset);
 
         let mut stream = connect("127.0.0.1:80");
         stream.write_all(b"your").unwrap();
-        eventually("it passed", || world.plane().stats().unwrap().routes[0].bytes_in == 8);
+        eventually("the data is forwarded", || world.plane().stats().unwrap().routes[0].bytes_in == 8);
         reset(stream);
         assert_eq!(see.recv_timeout(DEADLINE).unwrap(), Err(ErrorKind::ConnectionReset));
         eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
@@ -210,7 +210,7 @@ fn a_slow_reader_gets_everything_and_holds_up_nobody() {
             let now = passed(&mut world);
             now > 0 && std::mem::replace(&mut before, now) == now
         });
-        assert!(passed(&mut world) < LENGTH as u64, "what is not read is not taken");
+        assert!(passed(&mut world) < LENGTH as u64, "no backpressure");
         for _ in 0..20 {
             let mut quick = connect("127.0.0.1:80");
             quick.write_all(b"2").unwrap();
@@ -266,7 +266,7 @@ fn the_client_is_reset_when_nobody_answers() {
         // A backend that starts listening is used despite its earlier failures.
         let one = echo_task("127.0.0.1:9", "two");
         world.routes(&[(tcp(80), &[one])]);
-        eventually("it is served", || name_at("127.0.0.1:80").is_ok_and(|name| name == "two"));
+        eventually("the backend is used", || name_at("127.0.0.1:80").is_ok_and(|name| name == "two"));
     });
 }
 
@@ -297,7 +297,7 @@ fn connections_are_spread_and_a_removed_task_keeps_only_those_it_has() {
             stream.write_all(b"yes").unwrap();
             assert_eq!(read_name(stream, 3).unwrap(), "yes");
         }
-        eventually("only those are open", || world.plane().stats().unwrap().totals.flows == 10);
+        eventually("only the original flows are open", || world.plane().stats().unwrap().totals.flows == 10);
         drop(open);
         eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
     });
@@ -312,7 +312,7 @@ fn idle_connections_are_cheap_and_leak_nothing() {
         nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, hard, hard)
             .unwrap();
         let mut world = World::new();
-        // Accepts, and holds what it accepted.
+        // This backend accepts connections and keeps them open.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
         std::thread::spawn(move || listener.incoming().flatten().collect::<Vec<_>>());
@@ -344,7 +344,7 @@ fn at_its_limit_the_proxy_lets_clients_wait_and_serves_them_later() {
             assert_eq!(read_name(stream, 3).unwrap(), "one");
         }
         let mut later: Vec<TcpStream> = (0..30).map(|_| connect("127.0.0.1:80")).collect();
-        eventually("it pauses", || world.plane().stats().unwrap().totals.pauses > 0);
+        eventually("accept is paused", || world.plane().stats().unwrap().totals.pauses > 0);
         assert_eq!(world.plane().stats().unwrap().totals.flows, 20);
         later[0].set_nonblocking(true).unwrap();
         assert_eq!(later[0].read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -369,7 +369,7 @@ fn proxy_recovers_from_descriptor_exhaustion() {
             .status();
         assert!(done.unwrap().success());
         let open: Vec<TcpStream> = (0..8).map(|_| connect("127.0.0.1:80")).collect();
-        eventually("it pauses", || world.plane().stats().unwrap().totals.pauses > 0);
+        eventually("accept is paused", || world.plane().stats().unwrap().totals.pauses > 0);
         let mut served = 0;
         for mut stream in open {
             // Some are reset for lack of a descriptor for the backend, but none hangs.

@@ -105,7 +105,7 @@ fn a_task_that_is_not_there_is_left_for_another() {
         let socket = client("127.0.0.1:0");
         socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         let mut buffer = [0; 16];
-        eventually("the good one answers", || {
+        eventually("the healthy backend responds", || {
             socket.send_to(b"?", "127.0.0.1:53").unwrap();
             socket.recv(&mut buffer).is_ok_and(|n| &buffer[..n] == b"one?")
         });
@@ -147,7 +147,7 @@ fn host_with_many_clients_evicts_its_own_sessions() {
         for asker in &crowd {
             says(asker);
         }
-        assert_eq!(says(&quiet), session, "it is still the same session");
+        assert_eq!(says(&quiet), session, "the other host's session was evicted");
         assert_eq!(world.plane().stats().unwrap().totals.sessions, 8);
     });
 }

@@ -165,7 +165,7 @@ fn mounts_of_every_kind() {
     let err = world.runtime().remove_volume("vol").unwrap_err().to_string();
     assert_eq!(err, format!("remove vol: volume is in use - [{}]", task(1)));
     world.runtime().remove(task(1)).unwrap();
-    assert_eq!(world.runtime().volumes().list().unwrap().len(), 1, "the anonymous one goes");
+    assert_eq!(world.runtime().volumes().list().unwrap().len(), 1, "the anonymous volume is removed");
     // The second user sees what the first one wrote, not the image's.
     let mut inputs = world.shell("cat /v/file");
     inputs.container.mounts = vec![mount("/v", true, volume("vol"))];

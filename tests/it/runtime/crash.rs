@@ -126,7 +126,7 @@ fn killed_at(point: Point) -> (World, Vec<Found>) {
     assert_eq!(
         std::os::unix::process::ExitStatusExt::signal(&status),
         Some(9),
-        "{} is not on the way",
+        "fail point {} was not reached",
         point.name()
     );
     let found = world.found_again();
@@ -142,7 +142,7 @@ fn cleanup_works_after_a_kill_at_every_step() {
         assert_eq!(world.runtime().found().unwrap(), []);
         assert_eq!(world.runtime().volumes().list().unwrap(), [], "{}", point.name());
         // Volume leftovers are removed in the background.
-        until("nothing of its volume", || {
+        until("volume cleanup", || {
             std::fs::read_dir(world.config.data_root.join("volumes")).unwrap().count() == 0
         });
     }

@@ -31,7 +31,7 @@ fn leased(world: &World, grace: Span, script: &str) -> ContainerInputs {
 fn begin(world: &World, grace: Span, script: &str) -> std::path::PathBuf {
     world.runtime().renew_lease(None).unwrap();
     let pid = world.launch(task(1), &leased(world, grace, script)).unwrap();
-    until("its first word", || world.log(task(1)).contains("begun"));
+    until("the first output", || world.log(task(1)).contains("begun"));
     Path::new("/proc").join(pid.to_string())
 }
 
@@ -43,8 +43,8 @@ fn shim_stops_container_on_lease_expiry_without_a_daemon() {
     let end = since_boot() + SHORT;
     world.runtime().renew_lease(Some(end)).unwrap();
     world.runtime = None;
-    until("its end", || !process.exists());
-    assert!(since_boot() >= end, "not before its time");
+    until("the exit", || !process.exists());
+    assert!(since_boot() >= end, "stopped before the lease expired");
     let found = world.found_again();
     let FoundState::Exited(exit) = found[0].state else { panic!("{found:?}") };
     assert_eq!((exit.code, exit.cut_off, exit.shim_lost), (7, true, false));
@@ -62,7 +62,7 @@ fn renewals_span_daemon_restarts_and_expiry_kills_the_container() {
             world.runtime().renew_lease(Some(since_boot() + RENEWED)).unwrap();
             since_boot() > end
         });
-        assert!(process.exists(), "it was renewed in time");
+        assert!(process.exists(), "stopped despite renewals");
         world.reopen();
     }
     world.runtime().found().unwrap();

@@ -32,7 +32,7 @@ fn signals_reach_the_process_and_kill_ends_it() {
     until("the trap", || world.log(task(1)).contains("ready"));
     assert!(world.runtime().stop(task(1)).unwrap());
     assert_eq!(world.wait(task(1)).code, 7);
-    assert!(!world.runtime().stop(task(1)).unwrap(), "nobody is left");
+    assert!(!world.runtime().stop(task(1)).unwrap(), "the container has already exited");
 
     let mut inputs = world.shell("trap 'exit 9' USR1; echo ready; while :; do sleep 0.05; done");
     inputs.image.stop_signal = "SIGUSR1".into();
@@ -55,7 +55,7 @@ fn pause(world: &World, n: u128) {
         // A process that forks meanwhile can escape the freezer or wait on a frozen child. Like
         // runc, repeat the freeze and thaw occasionally.
         let mut tries = 0;
-        until("it is frozen", || {
+        until("the freeze", || {
             let state = format!("{one}/freezer.state");
             tries += 1;
             if tries % 20 == 0 {
@@ -67,7 +67,7 @@ fn pause(world: &World, n: u128) {
         });
     } else {
         std::fs::write(format!("{two}/cgroup.freeze"), "1").unwrap();
-        until("it is frozen", || {
+        until("the freeze", || {
             std::fs::read_to_string(format!("{two}/cgroup.events")).unwrap().contains("frozen 1")
         });
     }

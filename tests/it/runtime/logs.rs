@@ -120,7 +120,7 @@ fn a_full_disk_never_holds_up_the_container() {
     tmpfs("size=64k", nix::mount::MsFlags::empty());
     world.runtime().create(task(1)).unwrap();
     world.runtime().start(task(1)).unwrap();
-    super::until("the container prints on", || go.join("printed").exists());
+    super::until("the container finishes printing", || go.join("printed").exists());
     // Poll, because neither call waits for a shim that is slow to report dropped lines.
     let mut lost = 0;
     super::until("the drops are counted", || {
@@ -129,7 +129,7 @@ fn a_full_disk_never_holds_up_the_container() {
         written > 0 && dropped > 0 && written + dropped == 3_000
     });
     let mut last = None;
-    super::until("a reader is told of them", || {
+    super::until("the loss is reported to readers", || {
         let mut reader = world.runtime().logs(task(1), LogQuery::default()).unwrap();
         while let LogNext::Line(line) = reader.next(Duration::ZERO).unwrap() {
             last = Some(line);
@@ -140,8 +140,8 @@ fn a_full_disk_never_holds_up_the_container() {
     assert!(last.text.contains(&format!("{lost} lines of this log are lost")), "{last:?}");
     tmpfs("size=1m", nix::mount::MsFlags::MS_REMOUNT);
     std::fs::write(go.join("on"), "").unwrap();
-    super::until("the log goes on", || world.log(task(1)).ends_with("\nback again\n"));
+    super::until("logging resumes", || world.log(task(1)).ends_with("\nback again\n"));
     std::fs::write(go.join("end"), "").unwrap();
     assert_eq!(world.wait(task(1)).code, 0);
-    super::until("the shim's end", || nix::mount::umount(&folder).is_ok());
+    super::until("the shim's exit", || nix::mount::umount(&folder).is_ok());
 }

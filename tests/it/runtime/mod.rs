@@ -73,7 +73,7 @@ impl World {
         self.runtime.as_ref().unwrap()
     }
 
-    /// As if the daemon had been restarted.
+    /// Reopens the runtime to simulate a daemon restart.
     fn reopen(&mut self) -> &Runtime {
         self.runtime = None;
         self.runtime = Some(Runtime::open(self.config.clone()).unwrap());
@@ -84,7 +84,7 @@ impl World {
     /// state. A slow disk or CPU can exceed that, so this restarts until every shim has responded.
     fn found_again(&mut self) -> Vec<Found> {
         let mut all = Vec::new();
-        until("an answer of every shim", || {
+        until("a response from every shim", || {
             all = self.reopen().found().unwrap();
             all.iter().all(|found| found.state != FoundState::Silent)
         });
@@ -135,7 +135,7 @@ impl World {
                     smol::Timer::after(left).await;
                     None
                 }));
-            let event = event.unwrap_or_else(|| panic!("{task} does not end"));
+            let event = event.unwrap_or_else(|| panic!("{task} did not exit"));
             if event.task == task {
                 return event.exit;
             }
@@ -164,7 +164,7 @@ impl World {
         text
     }
 
-    /// Everything of these roots that the kernel still holds.
+    /// Lists the mounts, cgroups and shims that still belong to this fixture.
     fn leaks(&self) -> Vec<String> {
         let base = self.base.to_str().unwrap();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -300,7 +300,7 @@ fn shim_pid(world: &World, task: TaskId) -> i32 {
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let end = std::time::Instant::now() + LIMIT;
     while !done() {
-        assert!(std::time::Instant::now() < end, "{what} does not happen");
+        assert!(std::time::Instant::now() < end, "timed out waiting for: {what}");
         std::thread::yield_now();
         smol::block_on(smol::Timer::after(Duration::from_millis(5)));
     }

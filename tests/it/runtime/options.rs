@@ -39,7 +39,7 @@ fn observe(world: &World, n: u128, options: ContainerOptions) -> BTreeMap<String
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// The capabilities that this machine can give.
+/// The capabilities that this host can grant.
 fn all_capabilities() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     status.lines().find_map(|line| line.strip_prefix("CapBnd:\t")).unwrap().to_owned()

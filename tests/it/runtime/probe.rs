@@ -1,4 +1,4 @@
-//! Tests health probes (`look`) in real containers.
+//! Tests health probes in real containers.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ fn timed_out_probe_is_killed_with_its_children() {
         until(left, || !running(left));
     }
     assert_eq!(cgroups(&world, 1), Vec::<String>::new());
-    assert!(running("sleep 1000"), "the container goes on");
+    assert!(running("sleep 1000"), "the container must keep running");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn exited_container_is_not_probed() {
             let argv = strings(&["sh", "-c", "sleep 4245"]);
             world.runtime().look(task(1), &argv, LIMIT).unwrap()
         });
-        until("the look", || running("sleep 4245"));
+        until("the probe", || running("sleep 4245"));
         world.runtime().kill(task(1)).unwrap();
         assert_eq!(look.join().unwrap(), Look::Ended);
     });

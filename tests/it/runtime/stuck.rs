@@ -94,7 +94,7 @@ fn shim_with_full_backlog_is_retried_while_others_are_active() {
                 world.runtime().remove(task(n.into())).unwrap();
             }
         });
-        until("another one speaks", || spoken.load(Ordering::SeqCst) > 1);
+        until("other containers run", || spoken.load(Ordering::SeqCst) > 1);
         kill(shim, Signal::SIGKILL).unwrap();
         // Stop the other thread even on a panic.
         let exit = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.wait(task(1))));
@@ -147,10 +147,10 @@ fn a_runc_that_takes_too_long_is_killed() {
         let text = made.unwrap_err().full_text();
         assert_eq!(text, format!("runc {word} did not end within {seconds} s and was killed"));
         time_budget(begun.elapsed(), Duration::from_secs(20));
-        until("its end", || world.hanging().is_empty());
+        until("the exit", || world.hanging().is_empty());
         world.hang_runc(word, false);
         if word == "start" {
-            assert!(world.runtime().start(task(1)).unwrap() > 0, "another try may work");
+            assert!(world.runtime().start(task(1)).unwrap() > 0, "a retry must succeed");
         }
         world.runtime().remove(task(1)).unwrap();
     }
@@ -172,7 +172,7 @@ fn removal_does_not_wait_for_a_hung_runc() {
             let begun = Instant::now();
             world.runtime().clean(task(1)).unwrap();
             time_budget(begun.elapsed(), Duration::from_secs(5));
-            until("its end", || world.hanging().is_empty());
+            until("the exit", || world.hanging().is_empty());
             let error = made.join().unwrap().unwrap_err().full_text();
             assert!(!error.contains("did not end within"), "the removal waited: {error}");
         });
@@ -205,7 +205,7 @@ fn container_with_hung_shim_can_be_stopped_and_killed() {
         scope.spawn(|| assert!(world.runtime().stop(task(2)).unwrap(), "signalled directly"));
         assert!(world.runtime().kill(task(1)).unwrap());
     });
-    until("its end", || has_ended(pid));
+    until("the exit", || has_ended(pid));
     let exit = world.wait(task(1));
     assert_eq!((exit.code, exit.shim_lost), (255, true));
     world.runtime().clean(task(1)).unwrap();
@@ -233,7 +233,7 @@ fn container_with_hung_shim_can_be_removed() {
         until("runc hangs", || !world.hanging().is_empty());
         freeze(&world, 2);
         world.runtime().remove(task(2)).unwrap();
-        until("its end", || world.hanging().is_empty());
+        until("the exit", || world.hanging().is_empty());
         assert!(made.join().unwrap().is_err());
     });
     assert_eq!(world.runtime().found().unwrap(), []);
@@ -247,7 +247,7 @@ fn container_with_hung_shim_fails_to_start_and_exits() {
     freeze(&world, 1);
     assert!(world.runtime().start(task(1)).unwrap_err().is_temporary());
     let err = world.runtime().start(task(1)).unwrap_err();
-    assert!(!err.is_temporary(), "tried again for ever: {}", err.full_text());
+    assert!(!err.is_temporary(), "must not be retried: {}", err.full_text());
     assert!(world.wait(task(1)).shim_lost);
 }
 

@@ -150,14 +150,14 @@ impl Check {
         let holds = |id: &&NodeId| disks(**id).is_some_and(|d| d.holds(last.index, last.term));
         let copies = voters.voters.iter().filter(holds).count();
         let enough = self.lost || 2 * copies > voters.voters.len();
-        assert!(enough, "invariant_committed_is_on_a_majority: {copies} copies of {last:?}");
+        assert!(enough, "invariant_committed_on_quorum: {copies} copies of {last:?}");
     }
 
     /// Newly committed entries end with one from the leader's own term. Older entries are committed
     /// indirectly, never by counting replicas (paper 5.4.2, figure 8).
     pub(crate) fn invariant_only_the_own_term_is_counted(&self, entries: &[Entry], term: u64) {
         if let Some(last) = entries.last().filter(|last| last.index > self.committed_index()) {
-            assert_eq!(last.term, term, "invariant_only_the_own_term_is_counted: {last:?}");
+            assert_eq!(last.term, term, "invariant_commit_only_current_term: {last:?}");
         }
     }
 
@@ -171,7 +171,7 @@ impl Check {
     pub(crate) fn invariant_a_leader_holds_what_was_committed(&self, term: u64, last: u64) {
         let below = self.committed.partition_point(|(of, _)| *of < term);
         let held = last >= below as u64;
-        assert!(held, "invariant_a_leader_holds_what_was_committed: {last} of {below}");
+        assert!(held, "invariant_leader_completeness: {last} of {below}");
     }
 
     /// Two logs with an entry of the same index and term hold the same there (paper 5.3).
@@ -183,13 +183,13 @@ impl Check {
         for entry in entries {
             let hash = hash_of(0, entry);
             let known = *self.entries.entry((entry.term, entry.index)).or_insert(hash);
-            assert_eq!(known, hash, "invariant_same_index_and_term_same_entry: {entry:?}");
+            assert_eq!(known, hash, "invariant_log_matching: {entry:?}");
         }
     }
 
     /// A read sees every write acknowledged before the read was requested.
     pub(crate) fn invariant_reads_see_what_was_acknowledged(index: u64, floor: u64) {
-        assert!(index >= floor, "invariant_reads_see_what_was_acknowledged: {index} of {floor}");
+        assert!(index >= floor, "invariant_reads_are_linearizable: {index} of {floor}");
     }
 
     /// A client's proposal was committed at `index`.
@@ -213,11 +213,11 @@ pub(crate) fn invariant_nothing_is_said_before_it_is_durable(
     match &message.body {
         Body::VoteReply { pre: false, granted: true, .. } => {
             let held = disk.vote() == (message.term, Some(to)) || disk.vote().0 > message.term;
-            assert!(held, "invariant_nothing_is_said_before_it_is_durable: {message:?}");
+            assert!(held, "invariant_persist_before_responding: {message:?}");
         }
         Body::AppendOk { index } => {
             let held = disk.last() >= *index || disk.vote().0 > message.term;
-            assert!(held, "invariant_nothing_is_said_before_it_is_durable: {message:?}");
+            assert!(held, "invariant_persist_before_responding: {message:?}");
         }
         Body::SnapshotReply { .. }
         | Body::Vote { .. }

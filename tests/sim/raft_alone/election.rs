@@ -25,7 +25,7 @@ impl World {
                 return leader;
             }
         }
-        panic!("liveness: nobody leads: {}", self.describe());
+        panic!("liveness: no leader: {}", self.describe());
     }
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn after_a_leaders_death() -> Result<(), String> {
         all.sort_unstable();
         let at = |part: usize| all[(all.len() - 1) * part / 1_000];
         say(&format!(
-            "election, fsync {name} ms, {SEEDS} leaders' deaths: p50 {} ms, p99 {} ms, most {} ms",
+            "election, fsync {name} ms, {SEEDS} leader crashes: p50 {} ms, p99 {} ms, max {} ms",
             at(500),
             at(990),
             at(1_000)
@@ -107,6 +107,6 @@ pub(crate) fn a_stalled_disk_hands_over_once() -> Result<(), String> {
             wrong += u64::from(more != u64::from(leads));
         }
     }
-    say(&format!("election, 5 s without an fsync: wrong in {wrong} of 200 runs"));
+    say(&format!("election, 5 s without an fsync: {wrong} of 200 runs failed"));
     if wrong == 0 { Ok(()) } else { Err(format!("{wrong} runs")) }
 }

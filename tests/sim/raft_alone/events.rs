@@ -83,7 +83,7 @@ impl World {
         match what {
             What::Message(from, message) => {
                 if !trace::is_quiet(&message.body) {
-                    trace!(self.now, "{node} hears {from:?} {}", brief(&message));
+                    trace!(self.now, "{node} receives from {from:?} {}", brief(&message));
                 }
                 self.tell(node, Input::Message { from, message: *message });
             }
@@ -120,7 +120,7 @@ impl World {
             self.check.invariant_same_index_and_term_same_entry(entries);
         }
         let Some(target) = self.nodes.iter().position(|other| other.id == to) else { return };
-        assert_ne!(target, node, "a member tells itself something: {message:?}");
+        assert_ne!(target, node, "a member sent a message to itself: {message:?}");
         for span in self.net.deliver(&mut self.rng, node, target).into_iter().flatten() {
             let what = What::Message(from, Box::new(message.clone()));
             self.after(span, Event::Deliver(target, to, what));
@@ -163,7 +163,7 @@ impl World {
         let local = member.clock.mono(self.now);
         let mut app = member.app.clone();
         let snapshot = app.snapshot(padding);
-        trace!(self.now, "{node} gives {peer:?} a snapshot at {}", snapshot.index);
+        trace!(self.now, "{node} sends {peer:?} a snapshot at {}", snapshot.index);
         let mut out = Vec::new();
         if let Some(raft) = &mut member.raft {
             raft.send_snapshot(local, peer, snapshot, &mut out);
@@ -185,8 +185,8 @@ impl World {
             return false;
         }
         let (power, down) = (armed.power, armed.down);
-        trace!(self.now, "{node} dies at a fail point: {what} after={after}");
-        count(&mut self.counts, "deaths at a fail point", 1);
+        trace!(self.now, "{node} crashes at a fail point: {what} after={after}");
+        count(&mut self.counts, "fail point crashes", 1);
         self.crash(node, power, down);
         true
     }
@@ -271,7 +271,7 @@ impl World {
             return;
         }
         self.check.lost = true;
-        count(&mut self.counts, "losses done", 1);
+        count(&mut self.counts, "disks that lost writes", 1);
         self.crash(node, true, down);
         match tail {
             Some((entries, vote)) => self.nodes[node].disk.lose_tail(entries, vote),
@@ -313,7 +313,7 @@ impl World {
         }
         let (lost, doubled, late) = (self.net.lost, self.net.doubled, self.net.late);
         count(&mut self.counts, "lost messages", lost);
-        count(&mut self.counts, "doubled messages", doubled);
+        count(&mut self.counts, "duplicated messages", doubled);
         count(&mut self.counts, "late messages", late);
     }
 
@@ -343,10 +343,10 @@ impl World {
         let before = (writes(self), self.check.committed_index());
         self.until(self.now + Span::from_secs(30));
         let after = (writes(self), self.check.committed_index());
-        assert_eq!(after, before, "invariant_idle_is_silent: writes, committed");
+        assert_eq!(after, before, "invariant_no_writes_when_idle: writes, committed");
         if let [only] = &self.nodes[..] {
             let deadline = only.raft.as_ref().and_then(Raft::deadline);
-            assert_eq!(deadline, None, "invariant_idle_is_silent: a sole member waits for nothing");
+            assert_eq!(deadline, None, "invariant_no_writes_when_idle: a sole member must set no timer");
         }
     }
 
@@ -379,7 +379,7 @@ fn brief(message: &Message) -> String {
         Body::Append { previous_index, previous_term, entries, commit } => {
             let last = entries.last().map(|entry| (entry.index, entry.term));
             format!(
-                "t{term} append behind {previous_index}.{previous_term} {} ..={last:?} commit {commit}",
+                "t{term} append after {previous_index}.{previous_term} {} ..={last:?} commit {commit}",
                 entries.len()
             )
         }

@@ -176,7 +176,7 @@ impl World {
         while !self.is_settled() && self.now < end {
             self.until(self.now + Span::from_millis(500));
         }
-        assert!(self.is_settled(), "liveness: all members are of one mind: {}", self.describe());
+        assert!(self.is_settled(), "liveness: the members did not converge: {}", self.describe());
         self.quiet = true;
         self.invariant_idle_is_silent();
     }
@@ -202,7 +202,7 @@ impl World {
                 self.tell(node, Input::Tick);
             }
             events += 1;
-            assert!(events < EVENTS_MAX, "liveness: the members spin: {}", self.describe());
+            assert!(events < EVENTS_MAX, "liveness: too many events, probably a livelock: {}", self.describe());
         }
         self.now = self.now.max(end);
     }

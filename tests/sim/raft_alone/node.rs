@@ -120,7 +120,7 @@ impl Node {
         let recovered = self.disk.recover();
         self.app = recovered.snapshot.as_ref().map_or_else(App::default, App::restore);
         let raft = Raft::new(config, recovered, self.clock.mono(now));
-        self.raft = Some(raft.expect("the log can be read"));
+        self.raft = Some(raft.expect("the Raft log is readable"));
         self.pending.clear();
         self.reads.clear();
         (self.saving, self.leads) = (false, false);

@@ -160,7 +160,7 @@ impl World {
                 other.leads && !members.voters.contains(&id) && !members.learners.contains(&id)
             });
             if committed {
-                trace!(self.now, "{n} is taken away");
+                trace!(self.now, "{n} is wiped after its removal");
                 self.nodes[n].stop();
                 self.nodes[n].wipe(n, self.fsync);
                 self.after(Span::from_millis(100), Event::Up(n));
@@ -173,7 +173,7 @@ impl World {
         let local = member.clock.mono(self.now);
         let Some(raft) = &mut member.raft else { return };
         let said = raft.change_members(local, change);
-        trace!(self.now, "{leader} is asked for {change:?}: {said:?}");
+        trace!(self.now, "{leader} proposes {change:?}: {said:?}");
         if said.is_err() {
             if let MemberChange::Remove(id) = change {
                 let node = self.nodes.iter_mut().find(|node| node.id == id);
@@ -203,7 +203,7 @@ impl World {
         if let Some(raft) = &mut member.raft
             && raft.transfer(local, to, &mut out).is_ok()
         {
-            trace!(self.now, "{leader} hands over to {to:?}");
+            trace!(self.now, "{leader} transfers leadership to {to:?}");
             count(&mut self.counts, "transfers", 1);
         }
         self.done(leader, out);

@@ -137,7 +137,7 @@ impl World {
         let probed = match (well, hangs) {
             (true, _) => wio::Probed::Exited { code: 0, output: String::new() },
             (false, true) => wio::Probed::Late,
-            (false, false) => wio::Probed::Exited { code: 1, output: "not well".to_owned() },
+            (false, false) => wio::Probed::Exited { code: 1, output: "unhealthy".to_owned() },
         };
         trace!(self.now, "{machine} probes {task}: {probed:?}");
         self.after(took, Event::Machine(machine, life, What::Probe(task, pid, probed)));
@@ -163,7 +163,7 @@ impl World {
         let it = &mut self.machines[machine];
         let wall = it.clock.now(self.now).wall;
         if let Some(exit) = it.host.exit(task, pid, code, wall) {
-            trace!(self.now, "{machine} container {task} ends with {code}");
+            trace!(self.now, "{machine} container {task} exits with {code}");
             self.note_running(machine);
             let life = self.machines[machine].life;
             let input = Box::new(wio::Input::Exited { task, exit });

@@ -95,7 +95,7 @@ impl World {
             };
             self.requests += 1;
             let request = RequestId::new(self.requests);
-            trace!(self.now, "client {client} asks {request:?} {}", brief(&command));
+            trace!(self.now, "client {client} sends {request:?} {}", brief(&command));
             let floor = self.answers.floor;
             if matches!(command, Command::Transfer { .. }) {
                 self.answers.transfers.insert(request);
@@ -167,8 +167,8 @@ impl World {
             Ok(Reply::Created { .. } | Reply::Done) => truth.applied.contains_key(&request),
             Err(_) => true,
         };
-        assert!(known, "invariant_who_is_out_tells_what_was: {request:?} {reply:?}");
-        count(&mut self.counts, "answers of the old epoch", 1);
+        assert!(known, "invariant_old_epoch_acks_only_committed: {request:?} {reply:?}");
+        count(&mut self.counts, "responses from the old epoch", 1);
     }
 
     fn invariant_acknowledged_is_committed(
@@ -192,14 +192,14 @@ impl World {
         self.answers.floor = self.answers.floor.max(index);
         let said = format!("{reply:?}");
         let first = self.answers.first.entry(request).or_insert_with(|| said.clone());
-        assert_eq!(*first, said, "invariant_a_retried_request_gets_its_first_answer: {request:?}");
+        assert_eq!(*first, said, "invariant_retries_are_idempotent: {request:?}");
         count(&mut self.counts, "acknowledged", 1);
     }
 
     /// A view holds exactly what was committed at its index.
     fn invariant_reads_are_what_was_committed(&mut self, view: &View) {
         let known = view.index <= self.truth.len();
-        assert!(known, "invariant_reads_are_what_was_committed: {}", view.index);
+        assert!(known, "invariant_reads_match_committed: {}", view.index);
         if view.index == self.truth.last.0 {
             let store = &self.truth.store;
             let same = view.services.iter().eq(store.services())
@@ -209,7 +209,7 @@ impl World {
                 && view.configs.iter().eq(store.configs())
                 && view.cluster.as_ref() == store.cluster()
                 && view.tasks.iter().map(|it| it.id).eq(store.tasks().map(|it| it.id));
-            assert!(same, "invariant_reads_are_what_was_committed: {}", view.index);
+            assert!(same, "invariant_reads_match_committed: {}", view.index);
         }
         count(&mut self.counts, "reads", 1);
     }
@@ -218,7 +218,7 @@ impl World {
         for request in self.answers.refused.keys() {
             if let Some((index, result)) = self.truth.applied.get(request) {
                 let stale = *result == ApplyResult::Stale;
-                assert!(stale, "invariant_what_was_refused_changes_nothing: {request:?} {index}");
+                assert!(stale, "invariant_rejected_has_no_effect: {request:?} {index}");
             }
         }
     }
@@ -232,13 +232,13 @@ impl World {
     ) {
         let current = self.clients[client].current.as_ref();
         let Some(current) = current.filter(|current| current.request == request) else { return };
-        trace!(self.now, "client {client} is answered {request:?} {}", told(&reply));
+        trace!(self.now, "client {client} receives {request:?} {}", told(&reply));
         let floor = current.floor;
         let again = match reply {
             Ok(Reply::View(view)) => {
                 let index = view.index;
                 let held = index >= floor;
-                assert!(held, "invariant_reads_see_what_was_acknowledged: {index} of {floor}");
+                assert!(held, "invariant_reads_are_linearizable: {index} of {floor}");
                 // A read that was in flight when its index was discarded says nothing about the new
                 // history.
                 self.answers.floor = self.answers.floor.max(index.min(self.truth.len()));

@@ -41,7 +41,7 @@ impl World {
                     return self.queue.push(it.frozen, Event::Peer(machine, id, from, message));
                 }
                 if !trace::is_quiet(&message.body) {
-                    trace!(self.now, "{machine} hears {from} t{} {:?}", message.term, message.body);
+                    trace!(self.now, "{machine} receives from {from} t{} {:?}", message.term, message.body);
                 }
                 self.tell_manager(machine, mio::Input::Peer { from, message: *message });
             }
@@ -195,8 +195,8 @@ impl World {
             return false;
         }
         let (power, down) = (armed.power, armed.down);
-        trace!(self.now, "{machine} dies at a fail point: {what} after={after}");
-        count(&mut self.counts, "deaths at a fail point", 1);
+        trace!(self.now, "{machine} crashes at a fail point: {what} after={after}");
+        count(&mut self.counts, "fail point crashes", 1);
         self.crash(machine, power, down);
         true
     }
@@ -314,7 +314,7 @@ impl World {
         }
         let (life, led) = (it.life, it.leads());
         self.tell_manager(machine, mio::Input::Stopping);
-        count(&mut self.counts, "leaders stopped in order", u64::from(led));
+        count(&mut self.counts, "leaders stopped gracefully", u64::from(led));
         let wait = Span::from_millis(self.late.below(1_000));
         self.after(wait, Event::Ended(machine, life, down));
     }
@@ -340,7 +340,7 @@ impl World {
             return;
         }
         self.lost = true;
-        count(&mut self.counts, "losses done", 1);
+        count(&mut self.counts, "disks that lost writes", 1);
         self.crash(machine, true, down);
         if let Some((entries, vote)) = tail {
             self.machines[machine].disk.lose_tail(entries, vote);
@@ -399,7 +399,7 @@ impl World {
         self.healed = now + HEALED;
         let (lost, doubled, late) = (self.net.lost, self.net.doubled, self.net.late);
         count(&mut self.counts, "lost messages", lost);
-        count(&mut self.counts, "doubled messages", doubled);
+        count(&mut self.counts, "duplicated messages", doubled);
         count(&mut self.counts, "late messages", late);
     }
 }

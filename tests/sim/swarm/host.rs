@@ -82,7 +82,7 @@ impl Host {
             Action::Clean => {
                 if let Some(folder) = self.folders.get_mut(&id) {
                     let runs = matches!(folder.container, Container::Running { .. });
-                    assert!(!runs, "invariant_a_running_container_is_not_cleaned_away: {id}");
+                    assert!(!runs, "invariant_running_container_not_cleaned: {id}");
                     folder.network = false;
                     if !matches!(folder.container, Container::Exited(_)) {
                         folder.container = Container::None;
@@ -121,7 +121,7 @@ impl Host {
             let theirs = &folder.record.task.addresses;
             **other != id && folder.network && theirs.iter().any(|one| addresses.contains(one))
         });
-        assert!(twice.is_none(), "invariant_an_address_is_on_a_machine_once: {twice:?}");
+        assert!(twice.is_none(), "invariant_address_unique_per_host: {twice:?}");
         let boot = self.boot;
         let folder = self.folders.entry(id).or_insert_with(|| Folder {
             record: record.clone(),
@@ -135,7 +135,7 @@ impl Host {
             return Outcome::Failed { err, temporary: false, starting: false };
         }
         let runs = matches!(folder.container, Container::Running { .. });
-        assert!(!runs, "invariant_a_running_container_is_not_made_again: {id}");
+        assert!(!runs, "invariant_running_container_not_recreated: {id}");
         folder.container = Container::Created;
         folder.network = true;
         folder.boot = boot;
@@ -144,7 +144,7 @@ impl Host {
 
     fn start(&mut self, id: TaskId) -> (Outcome, Option<Fate>) {
         let folder = self.folders.get_mut(&id).expect("a task is prepared before it is started");
-        assert_eq!(folder.container, Container::Created, "invariant_made_once_started_once: {id}");
+        assert_eq!(folder.container, Container::Created, "invariant_container_starts_once: {id}");
         let image = folder.record.task.spec.container.image.as_str();
         if image == "nostart" {
             let err = "starting container failed: exec: \"/nope\"".to_owned();

@@ -165,7 +165,7 @@ impl Machine {
         self.log = recovered.entries.iter().map(|e| (e.index, e.clone())).collect();
         self.seen = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
         let manager = Manager::new(config, recovered, self.clock.now(now));
-        self.manager = Some(manager.expect("the log can be read"));
+        self.manager = Some(manager.expect("the Raft log is readable"));
         self.is_manager = true;
     }
 

@@ -284,11 +284,11 @@ impl World {
         self.invariant_all_managers_end_the_same();
         self.invariant_all_follow_the_new_epoch();
         self.until(self.now + TOLD, Self::tables_are_right);
-        assert!(self.tables_are_right(), "liveness_every_node_answers: {}", self.describe());
+        assert!(self.tables_are_right(), "liveness_route_tables_converge: {}", self.describe());
         self.invariant_moves_come_to_an_end();
         self.remove_all();
         self.until(self.now + HEAL, Self::is_empty);
-        assert!(self.is_empty(), "liveness_what_was_removed_is_gone: {}", self.describe());
+        assert!(self.is_empty(), "liveness_removal_completes: {}", self.describe());
         self.invariant_idle_is_silent();
     }
 
@@ -321,7 +321,7 @@ impl World {
                 self.tick(machine);
             }
             events += 1;
-            assert!(events < EVENTS_MAX, "liveness_the_swarm_spins: {}", self.describe());
+            assert!(events < EVENTS_MAX, "liveness_no_livelock: {}", self.describe());
         }
         self.now = self.now.max(end);
     }

@@ -58,7 +58,7 @@ impl Truth {
             tasks.filter(|it| it.id != task.id && is_wanted(it) && it.node == Some(node)).count()
         };
         let (there, here) = (on(from), on(to));
-        assert!(there >= here + 2, "invariant_a_move_gains: {} {there} to {here}", task.id);
+        assert!(there >= here + 2, "invariant_move_improves_spread: {} {there} to {here}", task.id);
     }
 }
 
@@ -111,12 +111,12 @@ impl World {
             return;
         }
         self.until(self.now + EVEN, Self::is_even);
-        assert!(self.is_even(), "liveness_each_node_has_its_share: {}", self.describe());
+        assert!(self.is_even(), "liveness_spread_becomes_even: {}", self.describe());
         self.until(self.now + STILL, |_| false);
         let before = self.placed();
         self.until(self.now + STILL, |_| false);
         let same = self.placed() == before;
-        assert!(same, "invariant_moves_come_to_an_end: {before:?} {}", self.describe());
+        assert!(same, "invariant_rebalancing_terminates: {before:?} {}", self.describe());
         self.until(self.now + EVEN, Self::is_settled);
         assert!(self.is_settled(), "liveness_every_slot_runs: {}", self.describe());
     }

@@ -95,10 +95,10 @@ impl World {
             mio::Output::Send { to, message } => self.send(machine, to, message),
             mio::Output::Leader { term, leader } => self.note_leader(machine, term, leader),
             mio::Output::Removed => {
-                trace!(self.now, "{machine} is no manager any more");
+                trace!(self.now, "{machine} is no longer a manager");
                 // Only a hint: a re-added member replays its old removal. The session is
                 // authoritative.
-                trace!(self.now, "{machine} is told that it was removed");
+                trace!(self.now, "{machine} is notified of its removal");
             }
             mio::Output::Broken { reason } => panic!("invariant_the_log_can_be_read: {reason}"),
             mio::Output::Reply { request, reply } => {
@@ -107,7 +107,7 @@ impl World {
                     // Drop only successful responses. A rejected request is not in the log, so a
                     // retry could be accepted.
                     if self.faults && reply.is_ok() && self.late.one_in(20) {
-                        return count(&mut self.counts, "lost answers", 1);
+                        return count(&mut self.counts, "lost responses", 1);
                     }
                     self.after(Span(200), Event::Answer(client, request, Box::new(reply)));
                 }

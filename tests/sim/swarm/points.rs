@@ -55,7 +55,7 @@ pub(crate) fn each() -> Result<(), String> {
         }
     });
     let failed = failed.into_inner().unwrap();
-    say(&format!("swarm_points: {} places, {} failed", all.len(), failed.len()));
+    say(&format!("swarm_points: {} fail points, {} failed", all.len(), failed.len()));
     if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
 }
 
@@ -65,7 +65,7 @@ fn die_at(point: FailPoint) -> Result<(), String> {
     for seed in seeds {
         let options = Options { seed, faults: None };
         match attempt(run, &options) {
-            Ok(ran) if ran.counts.contains_key("deaths at a fail point") => return Ok(()),
+            Ok(ran) if ran.counts.contains_key("fail point crashes") => return Ok(()),
             Ok(_) => {}
             Err(reason) => {
                 explain("swarm_points", run, &options, &reason);
@@ -73,5 +73,5 @@ fn die_at(point: FailPoint) -> Result<(), String> {
             }
         }
     }
-    Err(format!("{point:?}: no machine was ever there"))
+    Err(format!("{point:?}: no run reached this fail point"))
 }

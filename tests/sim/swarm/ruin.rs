@@ -167,8 +167,8 @@ impl World {
         if others.len() > 3 && self.more.one_in(2) {
             others.remove(below(&mut self.more, others.len()));
         }
-        trace!(self.now, "{others:?} are lost, {survivor} is left");
-        count(&mut self.counts, "majorities lost", 1);
+        trace!(self.now, "{others:?} are lost, {survivor} survives");
+        count(&mut self.counts, "quorums lost", 1);
         self.ruin.stage = Stage::Lost;
         self.ruin.minority = self.managers().div_ceil(2) - 1;
         for machine in others {
@@ -204,13 +204,13 @@ impl World {
         let last = manager.raft().last_index();
         manager.force_new_cluster(now, &mut out);
         if manager.raft().members().is_sole_voter(it.id) {
-            trace!(self.now, "{survivor} is to go on alone");
+            trace!(self.now, "{survivor} is forcing a new cluster");
             self.ruin.asked = Some(it.life);
             self.give_up(survivor, term, last);
             self.ruin.own = self.own_containers(survivor);
         } else if tries > TRIES && self.ruin.asked.is_none() {
-            trace!(self.now, "{survivor} cannot go on alone: the others are repaired");
-            count(&mut self.counts, "majorities repaired", 1);
+            trace!(self.now, "{survivor} cannot force a new cluster: repairing the others");
+            count(&mut self.counts, "quorums repaired", 1);
             self.ruin = Ruin::default();
             return self.manager_done(survivor, out);
         }
@@ -226,13 +226,13 @@ impl World {
         let held = (seen + 1..=all.min(last))
             .take_while(|at| it.log.get(at).is_some_and(|entry| self.truth.holds(entry)));
         let held = held.last().unwrap_or(seen);
-        trace!(self.now, "{held} of {all} entries are left");
-        count(&mut self.counts, "committed entries given up", all - held);
+        trace!(self.now, "{held} of {all} entries are retained");
+        count(&mut self.counts, "committed entries discarded", all - held);
         let old = self.truth.fork(held);
         let leaders = self.leaders.clone();
         self.leaders.retain(|of, _| *of <= term);
         let lost = self.answers.give_up(held, &old);
-        count(&mut self.counts, "acknowledged writes given up", lost);
+        count(&mut self.counts, "acknowledged writes discarded", lost);
         for client in &mut self.clients {
             client.give_up(held);
         }
@@ -259,7 +259,7 @@ impl World {
 
     /// Records that the survivor has formed the new cluster.
     fn begun(&mut self, survivor: usize) {
-        trace!(self.now, "{survivor} goes on alone");
+        trace!(self.now, "{survivor} has formed a new cluster");
         count(&mut self.counts, "clusters forced", 1);
         self.ruin.stage = Stage::Begun;
         self.invariant_nothing_of_the_survivors_stops(survivor);
@@ -273,7 +273,7 @@ impl World {
         for (index, entry) in log.range(store.index() + 1..) {
             match &entry.payload {
                 Payload::Command(data) => {
-                    store.apply(*index, &codec::decode_entry(data).expect("it can be read"));
+                    store.apply(*index, &codec::decode_entry(data).expect("the entry decodes"));
                 }
                 Payload::Nothing | Payload::Members(_) => store.skip(*index),
             }
@@ -311,7 +311,7 @@ impl World {
         }
         for id in &self.ruin.own {
             let told = it.host.signalled.contains(id) && self.is_as_users_want(*id);
-            assert!(!told, "invariant_nothing_of_the_survivors_stops: {id}");
+            assert!(!told, "invariant_survivor_keeps_containers: {id}");
         }
     }
 

@@ -157,7 +157,7 @@ impl World {
         self.machines[manager].membership.hear(now, node);
         match word {
             Word::Report(report) => {
-                trace!(now, "{manager} hears from {machine} {}", reported(&report));
+                trace!(now, "{manager} receives from {machine} {}", reported(&report));
                 self.tell_manager(manager, mio::Input::Report { node, report });
             }
             Word::Ping(sent) => {
@@ -182,7 +182,7 @@ impl World {
                 self.tell_worker(machine, wio::Input::Assignments(assignments));
             }
             Word::Mesh(update) => {
-                trace!(now, "{machine} is told {update:?}");
+                trace!(now, "{machine} receives {update:?}");
                 self.tell_worker(machine, wio::Input::Mesh(update));
             }
             Word::Pong(sent) => {
@@ -249,7 +249,7 @@ impl World {
 
     /// Stops a host's manager and erases its log.
     pub(super) fn take_manager_away(&mut self, machine: usize) {
-        trace!(self.now, "{machine} is no manager any more");
+        trace!(self.now, "{machine} is no longer a manager");
         let fsync = self.fsync;
         let led = self.machines[machine].leads();
         self.machines[machine].drop_manager(fsync);
@@ -346,7 +346,7 @@ impl World {
                 self.machines[manager].membership.forget(node);
                 continue;
             };
-            trace!(now, "{manager} holds {machine} for {state:?}");
+            trace!(now, "{manager} marks {machine} as {state:?}");
             self.tell_manager(manager, mio::Input::Health { node, state });
             if self.machines[manager].life != life {
                 return;

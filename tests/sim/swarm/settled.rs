@@ -235,7 +235,7 @@ impl World {
         let before = (writes(self), self.truth.len());
         self.until(self.now + Span::from_secs(60), |_| false);
         let after = (writes(self), self.truth.len());
-        assert_eq!(after, before, "invariant_idle_is_silent: writes and entries");
+        assert_eq!(after, before, "invariant_no_writes_when_idle: writes and entries");
     }
 
     pub(super) fn describe(&self) -> String {
@@ -279,7 +279,7 @@ impl World {
         for task in self.truth.store.tasks() {
             let at = self.machines.iter().position(|it| Some(it.id) == task.node);
             text += &format!(
-                "  {}.{} {} on {at:?} spec {} wanted {:?} is {:?} {} {:?} runs {}\n",
+                "  {}.{} {} on {at:?} spec {} desired {:?} state {:?} {} {:?} runs {}\n",
                 task.service_name,
                 task.slot,
                 task.id,

@@ -58,7 +58,7 @@ fn hash_of(entry: &Entry) -> u64 {
 /// Summarizes an entry's changes to tasks and services for the trace.
 pub(super) fn brief(entry: &Entry) -> String {
     let Payload::Command(data) = &entry.payload else { return "no command".to_owned() };
-    let changes = codec::decode_entry(data).expect("a committed entry can be read").changes;
+    let changes = codec::decode_entry(data).expect("a committed entry decodes").changes;
     let all = changes.iter().map(|change| match change {
         Change::Put(Object::Task(task)) => shown(task),
         Change::Put(Object::Service(it)) => {
@@ -129,7 +129,7 @@ impl Truth {
             self.store.skip(entry.index);
             return;
         };
-        let decoded = codec::decode_entry(data).expect("a committed entry can be read");
+        let decoded = codec::decode_entry(data).expect("a committed entry decodes");
         let before = self.store.clone();
         let known = self.store.answer(decoded.request);
         let applied = self.store.apply(entry.index, &decoded);
@@ -220,7 +220,7 @@ impl Truth {
                 other.id != task.id && other.addresses.iter().any(|it| it.address == address)
             };
             let twice = self.store.tasks().find(lives);
-            assert!(twice.is_none(), "invariant_no_address_lives_twice: {address}");
+            assert!(twice.is_none(), "invariant_no_duplicate_address: {address}");
         }
     }
 
@@ -246,7 +246,7 @@ impl Truth {
         if let Some(other) = others.first() {
             let excused = [task.node, other.node].into_iter().flatten().any(shaky)
                 || (others.len() == 1 && self.is_move(service, task, other));
-            assert!(excused, "invariant_one_wanted_per_slot: {} and {}", shown(task), shown(other));
+            assert!(excused, "invariant_one_desired_per_slot: {} and {}", shown(task), shown(other));
         }
     }
 
@@ -308,14 +308,14 @@ impl Truth {
     /// A new leader holds what was committed in earlier terms.
     pub(crate) fn invariant_a_leader_holds_what_was_committed(&self, term: u64, last: u64) {
         let below = self.entries.partition_point(|(of, _)| *of < term) as u64;
-        assert!(last >= below, "invariant_a_leader_holds_what_was_committed: {last} of {below}");
+        assert!(last >= below, "invariant_leader_completeness: {last} of {below}");
     }
 }
 
 /// Formats a task on one line.
 fn shown(task: &Task) -> String {
     format!(
-        "{}.{} {} on {:?} of spec {} wanted {:?} is {:?}",
+        "{}.{} {} on {:?} of spec {} desired {:?} state {:?}",
         task.service_name,
         task.slot,
         task.id,

@@ -1,4 +1,4 @@
-//! Services with named volumes, and what must hold of the containers that write to them.
+//! Services with named volumes, and invariants on the containers that write to them.
 //!
 //! The checks use the volumes' names and the containers that run, not the managers' claims.
 
@@ -23,7 +23,7 @@ const PER_SLOT: &str = "{{.Service.Name}}-{{.Task.Slot}}";
 pub(super) struct Data {
     /// By service name and volume name.
     nodes: BTreeMap<(String, String), NodeId>,
-    /// Volumes that a client has given up.
+    /// Volumes that a client has released.
     released: BTreeSet<String>,
 }
 
@@ -83,13 +83,13 @@ impl World {
             let first = *self.data.nodes.entry((service, volume.clone())).or_insert(node);
             assert_eq!(
                 first, node,
-                "invariant_a_bound_task_starts_at_its_data: {} with {volume}",
+                "invariant_task_runs_on_volume_node: {} with {volume}",
                 task.id
             );
         }
     }
 
-    /// Gives up a volume on a node that was removed.
+    /// Releases a volume on a node that was removed.
     pub(super) fn release_lost_volume(&mut self) -> Option<Command> {
         let name = self.lost_volume()?;
         self.data.released.insert(name.clone());

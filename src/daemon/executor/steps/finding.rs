@@ -37,10 +37,10 @@ impl Steps {
         known: impl Fn(TaskId) -> Option<Task>,
     ) -> Result<Findings, Fatal> {
         let folders = records::folders(&self.data)
-            .map_err(|err| Fatal::new("cannot list the task folders", err))?;
+            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
         let mut containers = self
             .containers()
-            .map_err(|err| Fatal::new("cannot tell how the containers are", err))?;
+            .map_err(|err| Fatal::new("cannot read the state of the containers", err))?;
         let fence = records::read_fence(&self.data).unwrap_or_else(|err| {
             log::error!(
                 "{}: using the newest fencing token in the task records",
@@ -65,7 +65,7 @@ impl Steps {
                 Err(err) => chain::text(&err),
             };
             if let Some(task) = known(id) {
-                log::warn!("the record of task {id} is made again from the log: {why}");
+                log::warn!("restoring the record of task {id} from the Raft log: {why}");
                 all.found.push(self.found_again(task, Vec::new(), Fence::default(), container));
             } else {
                 log::warn!(
@@ -91,7 +91,7 @@ impl Steps {
         });
         let named = assignments.tasks.iter().filter(|task| unread.contains(&task.id));
         let found = named.map(|task| {
-            log::warn!("the record of task {} is made again from the leader's word", task.id);
+            log::warn!("restoring the record of task {} from the leader's assignment", task.id);
             let on = |network: &&Network| task.addresses.iter().any(|at| at.network == network.id);
             let networks = assignments.networks.iter().map(AsRef::as_ref).filter(on).cloned();
             let container = containers.remove(&task.id).unwrap_or(FoundContainer::None);

@@ -116,15 +116,15 @@ fn syn_ack_is_skipped_only_when_redundant() {
         is_no_news(&answer(&digest), &said)
     };
     assert!(!newer(|it| it.max_version = 10) && !newer(|it| it.last_gc = 1));
-    assert!(!newer(|it| it.id = id("x", 7)), "somebody whom the other does not know");
+    assert!(!newer(|it| it.id = id("x", 7)), "the peer does not know this node");
     assert!(newer(|it| it.heartbeat += 5) && !newer(|it| it.heartbeat += 6));
-    assert!(!is_no_news(&answer(&digest(3)), &said), "somebody whom only the other knows");
+    assert!(!is_no_news(&answer(&digest(3)), &said), "only the peer knows this node");
     let delta = vec![section(id("0", 7), News::Version(9))];
     assert!(!is_no_news(&Message::SynAck { digest: digest(4), delta }, &said));
     let greeting = Message::Syn { cluster: String::new(), digest: digest(4) };
     assert!(!is_no_news(&greeting, &said));
     let many = digest(5);
-    assert!(!is_no_news(&answer(&many), &self::said(&many)), "not all are greeted each time");
+    assert!(!is_no_news(&answer(&many), &self::said(&many)), "a round does not send a Syn to every peer");
 }
 
 #[test]

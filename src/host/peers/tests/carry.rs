@@ -167,7 +167,7 @@ fn session_of_two_pings() -> Option<(Ended, Ended)> {
 fn session_exchanges_pings_and_closes_gracefully() {
     let session = (0..10).find_map(|_| session_of_two_pings());
     let ((leaders_end, at_leader), (workers_end, at_worker)) =
-        session.expect("pings are late, or this machine stood still each time");
+        session.expect("pings are late, or the host stalled in every attempt");
     assert!(leaders_end.is_ok(), "{leaders_end:?}");
     assert!(matches!(workers_end, Err(ConnectionError::Closed)), "{workers_end:?}");
     let &[ref said, Message::Ping(first), Message::Ping(second)] = &at_leader[..] else {
@@ -316,6 +316,6 @@ fn fast_sender_does_not_starve_the_thread() {
         let over = smol::future::block_on(smol::future::poll_once(&mut carried));
         assert!(over.is_none(), "{over:?}");
         let more = heard.get() - before;
-        assert!(more <= 64, "{more} in one turn");
+        assert!(more <= 64, "{more} messages in one poll");
     }
 }

@@ -191,7 +191,7 @@ mod tests {
             let file = std::env::temp_dir().join(format!("skep-run-first-{}", std::process::id()));
             let until = Instant::now() + LONG;
             while !file.exists() || matches!(turn.try_lock(), Err(TryLockError::WouldBlock)) {
-                assert!(Instant::now() < until, "the first one keeps its turn");
+                assert!(Instant::now() < until, "the permit was not released");
                 std::thread::yield_now();
             }
             assert!(!first.is_finished());

@@ -11,7 +11,7 @@ use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::overlay::unmount;
 use crate::model::volume_options::MountOptions;
 
-/// The flags that mount(8) handles itself: the word that sets each one, and the word that clears it.
+/// The flags that mount(8) handles itself: the option that sets each, and the one that clears it.
 const FLAGS: [(&str, &str, MsFlags); 11] = [
     ("ro", "rw", MsFlags::MS_RDONLY),
     ("nosuid", "suid", MsFlags::MS_NOSUID),
@@ -26,7 +26,7 @@ const FLAGS: [(&str, &str, MsFlags); 11] = [
     ("strictatime", "nostrictatime", MsFlags::MS_STRICTATIME),
 ];
 
-/// Words that ask for what every volume gets: containers mount it privately.
+/// Options that are already the default: containers mount every volume privately.
 const DEFAULTS: [&str; 5] = ["defaults", "private", "rprivate", "slave", "rslave"];
 
 /// Errors of a server that may be reachable later.
@@ -121,7 +121,7 @@ fn arguments(
             data.push(address(host)?);
             needs_address = false;
         } else if !DEFAULTS.contains(&word) {
-            // An empty word stays: two commas are a comma in a CIFS password.
+            // Keep empty options: two commas escape a comma in a CIFS password.
             data.push(word.to_owned());
         }
     }

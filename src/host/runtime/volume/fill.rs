@@ -54,7 +54,7 @@ impl Volumes {
         }
         let (aside, filled) = (self.aside(), folder.join(FILLED));
         let copied = fs::create_dir(&aside)
-            .doing("make the folder", &aside)
+            .doing("create the directory", &aside)
             .and_then(|()| copy(&source, &aside))
             .and_then(|()| fs::rename(&aside, &filled).doing("fill the volume", &folder));
         if let Err(err) = copied {
@@ -161,8 +161,8 @@ mod tests {
         let err = volumes.fill("vol", &image, "/data").unwrap_err().full_text();
         assert!(err.contains("File name too long"), "{err}");
         let data = volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
-        assert_eq!(names(&data), Vec::<String>::new(), "half a copy is none");
-        assert_eq!(names(&volumes.root), ["vol"], "and takes no room");
+        assert_eq!(names(&data), Vec::<String>::new(), "a partial copy is discarded");
+        assert_eq!(names(&volumes.root), ["vol"], "the staging directory is removed");
         fs::write(data.join("mine"), "written").unwrap();
         crate::host::os::tree::remove_tree(&base.join("i/data/d")).unwrap();
         volumes.fill("vol", &image, "/data").unwrap();

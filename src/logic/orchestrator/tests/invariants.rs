@@ -52,8 +52,8 @@ impl Lab {
                 stranded && draft.is_outdated(task)
             };
             let old = active().filter(|task| draft.is_outdated(task) && !kept(task)).count();
-            assert!(here <= 1, "{here} wanted in slot {slot:?}: {tasks:#?}");
-            assert!(fresh().count() <= 2, "too many wanted in slot {slot:?}: {tasks:#?}");
+            assert!(here <= 1, "{here} desired in slot {slot:?}: {tasks:#?}");
+            assert!(fresh().count() <= 2, "too many desired in slot {slot:?}: {tasks:#?}");
             let both = old + fresh().count().min(1);
             let overlap = first || fresh().all(|task| task.desired == TaskState::Ready);
             assert!(both <= 1 || (overlap && old <= 1), "old and new in slot {slot:?}: {tasks:#?}");
@@ -101,14 +101,14 @@ impl Lab {
         for name in named_mounts(&starts.spec).filter(own).map(|mount| mount.name_for(starts)) {
             let claims = self.store.volume(&name).claims;
             let Some(claim) = claims.iter().find(|claim| claim.service == "web") else { continue };
-            assert_eq!(Some(claim.node), starts.node, "away from {name}: {starts:#?}");
+            assert_eq!(Some(claim.node), starts.node, "not on the node of {name}: {starts:#?}");
             let mut others = self.store.tasks_of_slot(SERVICE, starts.slot);
             let writer = others.find(|it| {
                 it.id != starts.id
                     && it.node == starts.node
                     && it.status.state == TaskState::Running
             });
-            assert!(writer.is_none(), "two write {name}: {starts:#?} {writer:#?}");
+            assert!(writer.is_none(), "two writers of {name}: {starts:#?} {writer:#?}");
         }
     }
 
@@ -128,7 +128,7 @@ impl Lab {
             let down = other.node.and_then(|node| self.down.get(&node));
             assert!(
                 down.is_some_and(|since| self.now >= *since + LEASE),
-                "two run: {starts:#?} {other:#?}"
+                "tasks overlap: {starts:#?} {other:#?}"
             );
         }
     }

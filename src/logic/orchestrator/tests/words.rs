@@ -65,7 +65,7 @@ pub(super) fn set(spec: &mut ServiceSpec, text: &str) {
             "mode" if value == "global" => spec.mode = Mode::Global,
             "mode" if value == "global-job" => spec.mode = Mode::GlobalJob,
             "job" => {
-                let (max_concurrent, total) = value.split_once('/').expect("at once/in all");
+                let (max_concurrent, total) = value.split_once('/').expect("concurrent/total");
                 let number = |text: &str| text.parse().unwrap();
                 spec.mode = Mode::ReplicatedJob {
                     max_concurrent: number(max_concurrent),

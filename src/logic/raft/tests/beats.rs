@@ -7,14 +7,14 @@ fn next_after(commands: &[&str]) -> u64 {
     let mut lab = Lab::after(&["members 1 2 3", "tick 1", "settle", "tick 1", "advance 1"]);
     commands.iter().for_each(|command| lab.run(command));
     let now = lab.now.0;
-    (lab.raft(1).deadline().expect("a leader beats").0 - now) / 1_000
+    (lab.raft(1).deadline().expect("a heartbeat deadline").0 - now) / 1_000
 }
 
 #[test]
 fn heartbeats_slow_down_when_idle_and_speed_up_after_loss() {
     assert_eq!(next_after(&["settle"]), 249);
     assert_eq!(next_after(&["lose"]), 99);
-    assert_eq!(next_after(&["lose 1>3", "settle"]), 99, "one is enough");
+    assert_eq!(next_after(&["lose 1>3", "settle"]), 99, "one lost heartbeat is enough");
     // The followers do not know the new commit index yet.
     assert_eq!(next_after(&["settle", "propose 1 a", "settle"]), 99);
 }

@@ -66,7 +66,7 @@ fn bodies() -> Vec<Body> {
 
 /// Log records, including one from a release that predates membership entries.
 fn records() -> Vec<Entry> {
-    let store = wire::encode(Kind::STORE_ENTRY, 1, &"x", 100).expect("short");
+    let store = wire::encode(Kind::STORE_ENTRY, 1, &"x", 100).expect("fits");
     vec![
         entry(5, Payload::Nothing),
         entry(6, Payload::Members(members())),
@@ -96,12 +96,12 @@ fn the_bytes_are_frozen() {
     shown.push(hex(&snapshot));
     assert_eq!(from_snapshot(&snapshot), Ok((members(), Arc::from(*b"store"))));
     let golden: Vec<&str> = GOLDEN.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(shown, golden, "a landed shape never changes; a change is a new version");
+    assert_eq!(shown, golden, "a released encoding must not change; add a new version");
 }
 
 #[test]
 fn snapshot_without_membership_is_readable() {
-    let old = wire::encode(Kind::STORE_SNAPSHOT, 1, &"state", 100).expect("short");
+    let old = wire::encode(Kind::STORE_SNAPSHOT, 1, &"state", 100).expect("fits");
     let (members, store) = from_snapshot(&old).expect("is read");
     assert!(members.is_empty());
     assert_eq!(*store, *old);
@@ -110,7 +110,7 @@ fn snapshot_without_membership_is_readable() {
 #[test]
 fn unknown_kinds_are_errors() {
     for kind in [Kind::RAFT_MESSAGE, Kind::STORE_SNAPSHOT, Kind(999)] {
-        let data = wire::encode(kind, 1, &(), 100).expect("short");
+        let data = wire::encode(kind, 1, &(), 100).expect("fits");
         let unknown = CodecError::Wire(WireError::Unknown { kind, version: 1 });
         assert_eq!(
             from_record(wire::Entry { term: 1, index: 1, data: data.clone() }),
@@ -160,7 +160,7 @@ fn payload() -> impl Strategy<Value = Payload> {
         (ids(), ids())
             .prop_map(|(voters, learners)| Payload::Members(Members { voters, learners })),
         proptest::collection::vec(any::<u8>(), 0..40).prop_map(|data| {
-            command(&wire::encode(Kind::STORE_ENTRY, 1, &data, 100).expect("short"))
+            command(&wire::encode(Kind::STORE_ENTRY, 1, &data, 100).expect("fits"))
         }),
     ]
 }
@@ -194,7 +194,7 @@ proptest! {
     ) {
         let mut bytes = kind.to_le_bytes().to_vec();
         bytes.extend([1, 0]);
-        bytes.extend(u32::try_from(tail.len()).expect("short").to_le_bytes());
+        bytes.extend(u32::try_from(tail.len()).expect("fits").to_le_bytes());
         bytes.extend(tail);
         if let Ok(message) = decode_message(&bytes) {
             let again = encode_message(&message).expect("encodes");

@@ -111,5 +111,5 @@ fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
     lab.run("advance 100");
     lab.run("tick 1");
     lab.raft(1).compact(6);
-    assert_eq!(lab.raft(1).first_index(), 7, "nobody gets it any more");
+    assert_eq!(lab.raft(1).first_index(), 7, "the snapshot transfer is over");
 }

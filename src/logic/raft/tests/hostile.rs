@@ -202,7 +202,7 @@ fn run(seed: u64, loud: bool) {
 fn no_message_breaks_a_member() {
     for seed in 0..4_000 {
         if std::panic::catch_unwind(|| run(seed, false)).is_err() {
-            println!("seed {seed}, once more:");
+            println!("seed {seed}, replaying:");
             run(seed, true);
         }
     }
@@ -231,7 +231,7 @@ fn obsolete_partial_snapshot_is_dropped() {
     lab.run("give 1 3 600000");
     lab.run("deliver");
     let keeps = |lab: &Lab| lab.members[&id(3)].raft.as_ref().unwrap().follow.restoring.is_some();
-    assert!(keeps(&lab), "the first piece is there");
+    assert!(keeps(&lab), "the first chunk arrived");
     for command in ["stop 1", "lose", "advance 1000", "tick 2", "settle", "tick 2", "settle"] {
         lab.run(command);
     }

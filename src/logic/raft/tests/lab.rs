@@ -1,22 +1,22 @@
 //! A small Raft cluster driven by script commands, one per line.
 //!
 //! ```text
-//! members 1 2 3 [learners 4]  start with these; entry 1 of term 1 names them, durable and committed
-//! fresh 4                     starts a member that knows nothing | bootstrap N | force N EPOCH
-//! entries N 2/1 3/2 …         what else is in N's log; before it starts: stop it first
-//! tick N                      time goes on to N's deadline | advance MS
-//! deliver [A>B]               each message under way (from A to B) arrives once
-//! lose [A>B] | repeat A>B     those under way are lost, or stay under way when delivered next
-//! persist [N] | refuse N      the disk does all of its writes, or refuses all
+//! members 1 2 3 [learners 4]  starts these members, listed in a committed entry 1 of term 1
+//! fresh 4                     starts a member with an empty log | bootstrap N | force N EPOCH
+//! entries N 2/1 3/2 …         appends entries to N's disk; N must be stopped
+//! tick N                      advances time to N's deadline | advance MS
+//! deliver [A>B]               delivers each in-flight message (from A to B) once
+//! lose [A>B] | repeat A>B     drops or duplicates the in-flight messages
+//! persist [N] | refuse N      completes or rejects all pending writes
 //! settle                      deliver and persist until nothing is left
-//! stop N | start N | cut N    a crash, a start; a start after the log's last entry was lost
-//! forget N TERM               a start after all of later terms was lost, votes too
+//! stop N | start N | cut N    crashes, starts, or starts after losing the last entry
+//! forget N TERM               starts after losing the entries and votes of later terms
 //! propose N TEXT | bytes N COUNT | read N NUMBER | transfer N [TO] | reach N PEER
 //! add|promote|demote|remove N WHOM
-//! save N                      a snapshot of what is applied is durable, the log behind it is cut
-//! give N PEER BYTES           the leader's snapshot, with that much beside the state
-//! say N FROM TERM BODY…       a message made up: heartbeat COMMIT [LAST], timeout, append …
-//! quiet COMMAND…              without its lines
+//! save N                      saves a snapshot of the applied state and compacts the log
+//! give N PEER BYTES           supplies the leader's snapshot, padded by BYTES
+//! say N FROM TERM BODY…       injects a message: heartbeat COMMIT [LAST], timeout, append …
+//! quiet COMMAND…              runs a command without output
 //! show                        each member's state
 //! ```
 
@@ -201,7 +201,7 @@ impl Lab {
             self.deliver(None);
             self.persist(None);
         }
-        panic!("no rest: {}", self.text);
+        panic!("the cluster did not settle: {}", self.text);
     }
 
     fn disk(&mut self, command: &str, at: u64, rest: &[&str]) {

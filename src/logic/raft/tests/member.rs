@@ -151,7 +151,7 @@ impl Member {
     }
 
     pub(super) fn raft(&mut self) -> &mut Raft {
-        self.raft.as_mut().expect("it runs")
+        self.raft.as_mut().expect("the member is running")
     }
 
     pub(super) fn step(&mut self, now: Time, input: Input) -> Vec<Output> {
@@ -177,7 +177,7 @@ impl Member {
                     }
                 }
                 Output::Restored { snapshot } => {
-                    assert!(snapshot.index > self.applied, "never back");
+                    assert!(snapshot.index > self.applied, "the applied index must not decrease");
                     self.restore(snapshot);
                 }
                 Output::Leads { .. }

@@ -223,7 +223,7 @@ impl Net {
             assert_eq!(leader, at, "two leaders in term {}", raft.term());
         }
         let state = *self.truth.states.entry(member.applied).or_insert(member.state);
-        assert_eq!(state, member.state, "another state at {}", member.applied);
+        assert_eq!(state, member.state, "state diverged at {}", member.applied);
         assert!(raft.commit() <= raft.last_index());
     }
 
@@ -458,7 +458,7 @@ impl Net {
         let (members, commit) = (raft.members().clone(), raft.commit());
         assert_eq!(commit, raft.last_index(), "all is committed");
         for member in self.members.values().filter(|it| members.contains(it.id)) {
-            assert_eq!(member.applied, commit, "{} follows", member.id.0.0);
+            assert_eq!(member.applied, commit, "{} has caught up", member.id.0.0);
         }
         assert!(self.truth.reads.is_empty(), "every read is answered: {:?}", self.truth.reads);
     }

@@ -267,7 +267,7 @@ fn follower_with_stalled_disk_bounds_its_backlog() {
 fn demoted_member_is_not_reported_as_caught_up() {
     let mut lab = led(&["demote 1 3"]);
     lab.run("settle");
-    assert!(!lab.text.contains("caught up"), "nobody asked for its vote back: {}", lab.text);
+    assert!(!lab.text.contains("caught up"), "it must not be promoted again: {}", lab.text);
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn proposals_are_batched_into_one_write() {
     let now = lab.now;
     let mut out = Vec::new();
     for byte in 0..5u8 {
-        lab.raft(1).propose(now, [byte].as_slice().into()).expect("taken");
+        lab.raft(1).propose(now, [byte].as_slice().into()).expect("accepted");
     }
     lab.raft(1).flush(now, &mut out);
     lab.member(1).take(&out);
@@ -430,8 +430,8 @@ fn limits_refuse_and_change_nothing() {
     for _ in 0..20 {
         lab.run("bytes 1 100000");
     }
-    assert!(lab.text.contains("too many changes wait"));
-    assert_eq!(lab.raft(1).last_index(), 12, "a mebibyte");
+    assert!(lab.text.contains("too many uncommitted changes"));
+    assert_eq!(lab.raft(1).last_index(), 12, "the limit is 1 MiB");
     lab.text.clear();
     for number in 0..=READS_MAX {
         lab.run(&format!("read 1 {number}"));

@@ -27,7 +27,7 @@ fn random_faults_preserve_safety() {
     for seed in seeds() {
         let done = std::panic::catch_unwind(|| run(seed, false));
         let counts = done.unwrap_or_else(|_| {
-            println!("seed {seed}, once more:");
+            println!("seed {seed}, replaying:");
             run(seed, true)
         });
         sum = std::array::from_fn(|at| sum[at] + counts[at]);
@@ -36,7 +36,7 @@ fn random_faults_preserve_safety() {
     println!("{reads} reads, {entries} entries, {leaders} leaders, {stuck} stuck");
     // Check that the runs did meaningful work.
     assert!(reads > 800 && entries > 5_000 && leaders > 400, "{sum:?}");
-    assert!(stuck * 100 < reads, "a member in doubt seldom matters: {sum:?}");
+    assert!(stuck * 100 < reads, "truncation rarely blocks an election: {sum:?}");
 }
 
 /// To run other seeds, set `RAFT_SEED_START` and `RAFT_SEEDS` at compile time.

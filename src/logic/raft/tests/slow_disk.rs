@@ -12,10 +12,10 @@ fn leader_with_stalled_disk_bounds_its_backlog() {
         for command in ["bytes 1 1500000", "deliver", "persist 2", "persist 3", "deliver"] {
             lab.run(command);
         }
-        !lab.text.contains("too many changes wait")
+        !lab.text.contains("too many uncommitted changes")
     };
     let taken = (0..100).take_while(|_| propose(&mut lab)).count();
-    assert_eq!(taken, 45, "64 MiB, and the one that goes beyond");
+    assert_eq!(taken, 45, "64 MiB, plus the entry that crosses the limit");
     lab.run("persist 1");
     assert!(propose(&mut lab));
 }
@@ -28,7 +28,7 @@ fn bytes_in_flight_to_an_unresponsive_follower_are_bounded() {
             lab.run(command);
         }
     }
-    assert_eq!(lab.raft(1).commit(), 52, "the others go on");
+    assert_eq!(lab.raft(1).commit(), 52, "the other members still commit");
     let to_third = lab.under_way.iter().filter(|(_, to, _)| *to == id(3));
     let bytes = to_third.map(|(_, _, message)| match &message.body {
         Body::Append { entries, .. } => entries.len() * 100_000,

@@ -19,7 +19,7 @@ fn moved(node: usize) -> (Lan, TcpStream) {
     let mut client = connect("127.0.0.1:80");
     assert_eq!(read_name(&mut client, 3).unwrap(), "one");
     assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
-    eventually("a link is free", || lan.peer(0, 1).streams == 1);
+    eventually("a tunnel is idle", || lan.peer(0, 1).streams == 1);
     lan.enter(node);
     lan.nodes[node].ip = ip_of(9);
     ip(&["addr", "flush", "dev", "eth0"]);
@@ -33,7 +33,7 @@ fn moved(node: usize) -> (Lan, TcpStream) {
 fn a_node_with_a_new_address_is_not_waited_for_at_its_old_one() {
     in_namespace(|| {
         let (mut lan, mut client) = moved(1);
-        assert_eq!(lan.peer(0, 1).streams, 0, "no silence is waited for");
+        assert_eq!(lan.peer(0, 1).streams, 0, "streams must close without a timeout");
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
         let cut = client.read(&mut [0]).unwrap_err();
         assert_eq!(cut.kind(), ErrorKind::ConnectionReset);
@@ -55,7 +55,7 @@ fn a_task_that_leaves_the_rotation_keeps_its_clients_of_other_nodes() {
         let mut client = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut client, 3).unwrap(), "one");
         lan.publish_everywhere(&[]);
-        assert!(name_at("127.0.0.1:80").is_err(), "it gets no new one");
+        assert!(name_at("127.0.0.1:80").is_err(), "new connections must fail");
         client.write_all(b"bye").unwrap();
         assert_eq!(read_name(&mut client, 3).unwrap(), "bye");
     });

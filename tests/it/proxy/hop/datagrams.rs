@@ -31,7 +31,7 @@ fn datagrams_reach_a_task_on_another_node_and_stay_whole() {
             }
         });
         lan.enter(0);
-        eventually("a connection is there before it is needed", || lan.peer(0, 1).links == 1);
+        eventually("a spare tunnel is open", || lan.peer(0, 1).links == 1);
         let clients: Vec<_> = (0..20)
             .map(|_| {
                 let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -154,7 +154,7 @@ fn only_authorized_members_can_open_streams() {
         };
         let open = Open { task, to: through(80), client: None, asked: None };
         assert_eq!(Caller::new(&member).ask(open).unwrap(), Signal::OpenOk);
-        assert!(Caller::nobody(&member).ask(open).is_err(), "it has shown no certificate");
+        assert!(Caller::nobody(&member).ask(open).is_err(), "a client certificate is required");
         let mut caller = Caller::new(&member);
         let mut ask = |to| caller.ask(Open { task, to, client: None, asked: None }).unwrap();
         assert_eq!(ask(through(81)), Signal::Refused(Reason::NoTask));
@@ -204,7 +204,7 @@ fn only_authorized_members_can_open_streams() {
                 break ended.kind();
             }
         };
-        assert_ne!(ended, ErrorKind::WouldBlock, "the stream that it had goes on");
+        assert_ne!(ended, ErrorKind::WouldBlock, "the removed node's stream is still open");
         Caller::new(&member).ask(open).unwrap_err();
     });
 }
@@ -240,7 +240,7 @@ fn protocol_violation_closes_only_its_connection() {
                 ended = caller.hear().map(|_| ());
             }
             let kind = ended.unwrap_err().kind();
-            assert_ne!(kind, ErrorKind::WouldBlock, "{bytes:?} is listened to");
+            assert_ne!(kind, ErrorKind::WouldBlock, "{bytes:?} did not close the connection");
         }
         // A peer with another protocol version gets a refusal and can retry.
         let mut newer = Caller::new(&member);
