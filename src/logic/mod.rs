@@ -1,13 +1,17 @@
 //! The decision logic: pure, deterministic state machines without clocks, I/O, threads or OS
 //! randomness.
 //!
-//! The two top-level state machines are [`manager`] (log, store, orchestrator, allocator,
-//! scheduler, dispatch) and [`worker`] (assignments and one state machine per task). Both have
-//! `step(now, input, &mut outputs)`, which never blocks or fails, and `deadline()`. The daemon and
-//! the simulator run exactly this code.
+//! Each state machine has `step(now, input, &mut outputs)`, which never blocks or fails, and
+//! `deadline()`. The daemon and the simulator run exactly this code.
+//!
+//! * [`manager`]: the Raft log, store, orchestrator, allocator and scheduler.
+//! * [`worker`]: a node's assignments, with one state machine per task.
+//! * [`dispatcher`] and [`worker_session`]: the two ends of a node's session with the leader.
+//! * [`security`]: join admission, key and certificate rotation, and autolock.
 
 pub mod allocator;
 pub mod codec;
+pub mod dispatcher;
 pub mod failover;
 #[cfg(test)]
 mod fixture;
@@ -17,8 +21,10 @@ pub mod mesh;
 pub mod orchestrator;
 pub mod raft;
 pub mod scheduler;
+pub mod security;
 pub mod store;
 pub mod template;
 pub mod volume_usage;
 pub mod volumes;
 pub mod worker;
+pub mod worker_session;

@@ -3,6 +3,7 @@
 //! Everything written to the log or the wire is defined here and encoded with postcard in a (kind,
 //! version, length) record. Released formats are frozen, and [`schema`] extends them.
 
+pub mod address;
 pub mod cluster;
 pub mod cluster_trust;
 pub mod control;

@@ -1,0 +1,106 @@
+//! The dispatcher's inputs and outputs.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::base::id::NodeId;
+use crate::base::time::Time;
+use crate::logic::manager::io::{Command, Report};
+use crate::logic::manager::{self, Manager};
+use crate::logic::security::trust::TrustRecord;
+use crate::logic::worker;
+use crate::model::node::{NodeDescription, Role};
+use crate::model::peer::{Certified, CloseReason, ManagerAddress, Refusal, SessionUpdate};
+
+/// Identifies one session. A node's next session has a different number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionId {
+    pub node: NodeId,
+    pub number: u64,
+}
+
+/// The state that the dispatcher reads but does not own.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub manager: &'a Manager,
+    /// `None` until the store has the cluster's CA.
+    pub trust: Option<&'a TrustRecord>,
+    pub managers: &'a [ManagerAddress],
+    /// Returns each node's last gossip heartbeat. Called only when needed, because it is costly.
+    pub gossip_heartbeats: &'a dyn Fn() -> BTreeMap<NodeId, Time>,
+}
+
+impl std::fmt::Debug for Context<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context").finish_non_exhaustive()
+    }
+}
+
+/// An authenticated node's request to open a session.
+#[derive(Clone, Debug)]
+pub struct SessionRequest {
+    pub id: SessionId,
+    /// The role in the node's certificate.
+    pub role: Role,
+    pub certificate: Certified,
+    /// The connection's source address.
+    pub source: SocketAddr,
+    /// The advertised `host:port`. The host may be empty.
+    pub advertise: String,
+    pub description: NodeDescription,
+    /// The highest feature level that the node supports.
+    pub feature_level: u32,
+    /// This is the first session since the node's daemon started.
+    pub restarted: bool,
+}
+
+/// An input to [`super::Dispatcher::step`]. Messages from a replaced session are ignored.
+#[derive(Debug)]
+pub enum Input {
+    /// Answered with [`Output::Accept`] or [`Output::Refuse`].
+    Open(Box<SessionRequest>),
+    Heartbeat(SessionId),
+    Report(SessionId, Report),
+    /// The node's description changed.
+    Describe(SessionId, Box<NodeDescription>),
+    /// The connection closed, or a message could not be queued on it.
+    Closed(SessionId, CloseReason),
+    /// A node's kernel responded to an [`Output::Probe`].
+    ProbeAnswered(NodeId),
+    /// The store has applied new entries. Also the first input of a new dispatcher.
+    StoreChanged,
+    /// The manager addresses in the context have changed.
+    ManagersChanged,
+    /// The trust record in the context has changed.
+    TrustChanged,
+    /// The leader's own address. It has no session that would report it.
+    LocalAddress(SocketAddr),
+    /// An [`Output::UpdateAddress`] has been committed or has failed.
+    AddressUpdated(SessionId),
+    /// Runs the timers. Send it after every batch of inputs and at the deadline.
+    Tick,
+}
+
+/// An effect for the caller to perform, in order.
+#[derive(Debug)]
+pub enum Output {
+    /// Keep this connection as the node's session, and close its previous one.
+    Accept(SessionId),
+    /// Send the refusal and close the connection.
+    Refuse(SessionId, Refusal),
+    Send(SessionId, SessionUpdate),
+    /// Close the node's session.
+    Close(NodeId),
+    /// An input for the leader's manager.
+    Manager(manager::io::Input),
+    /// An input for the leader's own worker.
+    Worker(worker::io::Input),
+    /// Propose the command, and report its end with [`Input::AddressUpdated`].
+    UpdateAddress(SessionId, Command),
+    /// Check whether the kernel at this address still responds.
+    Probe(NodeId, String),
+    /// Connect to these nodes, so that they learn the leader's address and open a session.
+    Announce(Vec<String>),
+    /// A node was removed from the store.
+    NodeRemoved,
+}

@@ -1,0 +1,379 @@
+//! The leader's end of the node sessions, like swarmkit's dispatcher.
+//!
+//! It admits sessions, detects node failures, asks nodes to renew their certificates when their
+//! role or the root CA changes, and keeps their stored addresses current. The manager computes the
+//! assignments, and the caller sends them over the sessions that were accepted here.
+//!
+//! A [`Dispatcher`] exists only while its manager is the leader. Dropping it and its connections
+//! makes the workers look for the next leader. The leader's own worker has no session.
+
+mod clones;
+pub mod io;
+mod node_log;
+mod session;
+mod task_log;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use self::clones::CloneDetector;
+use self::io::{Context, Input, Output, SessionId, SessionRequest};
+use self::node_log::NodeLog;
+use self::session::Session;
+use self::task_log::TaskLog;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::logic::manager::Manager;
+use crate::logic::manager::io::{Command, Input as ManagerInput};
+use crate::logic::membership::{Membership, PING};
+use crate::logic::security::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
+use crate::logic::worker;
+use crate::model::address::stored_address;
+use crate::model::node::{NodeState, Role};
+use crate::model::peer::{Certified, CloseReason, Refusal, SessionUpdate};
+
+/// Interval for contacting nodes without a session. Such a node may be back but not know the
+/// managers' current addresses.
+const ANNOUNCE_INTERVAL: Span = Span::from_secs(15);
+
+/// The session state of the current leader.
+#[derive(Debug)]
+pub struct Dispatcher {
+    local: NodeId,
+    sessions: BTreeMap<NodeId, Session>,
+    /// Each node's latest session number, even if that session has ended.
+    latest_sessions: BTreeMap<NodeId, u64>,
+    detector: Membership,
+    /// The nodes that `detector` tracks: all in the store except the leader.
+    tracked: BTreeSet<NodeId>,
+    /// The node states last sent to the other managers.
+    sent_states: BTreeMap<NodeId, NodeState>,
+    next_probe: Time,
+    next_announcement: Time,
+    /// When to send the local worker its next leader heartbeat.
+    next_heartbeat: Time,
+    /// Whether this was the only manager at the last such heartbeat. If so, none is due.
+    sole_manager: Option<bool>,
+    /// When each node was last asked to renew a stale certificate.
+    stale_renewals: BTreeMap<NodeId, Time>,
+    /// A write of the leader's own address is in flight.
+    updating_local_address: bool,
+    clones: CloneDetector,
+    node_log: NodeLog,
+    task_log: TaskLog,
+}
+
+impl Dispatcher {
+    /// Creates the dispatcher of node `local`, whose manager has just become the leader.
+    #[must_use]
+    pub fn new(local: NodeId, manager: &Manager) -> Self {
+        Self {
+            local,
+            sessions: BTreeMap::new(),
+            latest_sessions: BTreeMap::new(),
+            detector: Membership::default(),
+            tracked: BTreeSet::new(),
+            sent_states: BTreeMap::new(),
+            next_probe: Time(0),
+            next_announcement: Time(0),
+            next_heartbeat: Time(0),
+            sole_manager: None,
+            stale_renewals: BTreeMap::new(),
+            updating_local_address: false,
+            clones: CloneDetector::default(),
+            node_log: NodeLog::default(),
+            task_log: TaskLog::new(manager.store().index()),
+        }
+    }
+
+    /// Handles one input.
+    pub fn step(&mut self, now: Time, input: Input, cx: Context<'_>, out: &mut Vec<Output>) {
+        match input {
+            Input::Open(request) => match self.admit(now, &request, cx.manager) {
+                Ok(()) => self.open(now, *request, cx, out),
+                Err(reason) => out.push(Output::Refuse(request.id, Refusal::Other(reason))),
+            },
+            Input::Heartbeat(id) => {
+                if self.touch(now, id).is_some() {
+                    out.push(Output::Manager(ManagerInput::Heard { node: id.node }));
+                    self.reconcile_session(now, id.node, cx, out);
+                }
+            }
+            Input::Report(id, report) => {
+                if self.touch(now, id).is_some() {
+                    out.push(Output::Manager(ManagerInput::Report { node: id.node, report }));
+                }
+            }
+            Input::Describe(id, description) => {
+                if let Some(session) = self.touch(now, id) {
+                    let (node, description) = (id.node, *description);
+                    session.description = description.clone();
+                    out.push(Output::Manager(ManagerInput::Described { node, description }));
+                }
+            }
+            Input::Closed(id, reason) => self.close(id, reason, out),
+            Input::ProbeAnswered(node) => self.detector.host_heard(now, node),
+            Input::StoreChanged => self.track_nodes(now, cx, out),
+            Input::ManagersChanged => {
+                self.broadcast(&SessionUpdate::Managers(cx.managers.to_vec()), None, out);
+            }
+            Input::TrustChanged => {
+                for update in cx.trust.into_iter().flat_map(trust_updates) {
+                    self.broadcast(&update, None, out);
+                }
+            }
+            Input::LocalAddress(address) => self.update_local_address(address, cx.manager, out),
+            Input::AddressUpdated(id) => {
+                self.updating_local_address &= id.node != self.local;
+                if let Some(session) = self.session(id) {
+                    session.updating_address = false;
+                }
+            }
+            Input::Tick => {
+                self.heartbeat_local_worker(now, cx.manager, out);
+                self.detect_failures(now, cx, out);
+                self.contact_missing_nodes(now, cx.manager, out);
+                self.send_node_states(cx.manager, out);
+            }
+        }
+    }
+
+    /// When [`Input::Tick`] is next due.
+    #[must_use]
+    pub fn deadline(&self, now: Time) -> Option<Time> {
+        let heartbeat = (self.sole_manager == Some(false)).then_some(self.next_heartbeat);
+        let probe = self.detector.silent(now).next().map(|_| self.next_probe);
+        let announce = (self.sessions.len() < self.tracked.len()).then_some(self.next_announcement);
+        let (detector, task_log) = (self.detector.deadline(now), self.task_log.deadline());
+        [detector, heartbeat, probe, announce, task_log].into_iter().flatten().min()
+    }
+
+    /// The certificate with which each connected node opened its session.
+    pub fn certificates(&self) -> impl Iterator<Item = (NodeId, Certified)> {
+        self.sessions.iter().map(|(node, session)| (*node, session.certificate))
+    }
+
+    /// The `host:port` of a node that has a session.
+    #[must_use]
+    pub fn address_of(&self, node: NodeId) -> Option<&str> {
+        self.sessions.get(&node).map(|session| session.address.as_str())
+    }
+
+    /// Logs what happened to nodes and tasks. Call it when the manager has processed its inputs.
+    pub fn log_changes(&mut self, now: Time, manager: &Manager) {
+        let is_down = |node| manager.node_state(node) == NodeState::Down;
+        let nodes = self.node_log.lines(now, manager);
+        let tasks = self.task_log.lines(now, manager.store(), manager.feed(), is_down);
+        for (level, line) in nodes.into_iter().chain(tasks) {
+            log::log!(level, "{line}");
+        }
+    }
+
+    /// Decides whether a node may open a session. The error is the reason for its user.
+    fn admit(
+        &mut self,
+        now: Time,
+        request: &SessionRequest,
+        manager: &Manager,
+    ) -> Result<(), String> {
+        let (node, source) = (request.id.node, request.source);
+        if manager.store().node(node).is_none() {
+            // Not `Refusal::Removed`: a swarm restored from a backup may simply not know the node.
+            log::warn!(
+                "node {node} at {source} requested a session, but is not a member of this swarm"
+            );
+            return Err("this swarm does not know the node (leave it there, and join again)".into());
+        }
+        let refusal = manager.session_refusal(node, request.feature_level).or_else(|| {
+            let current = self.sessions.get(&node)?.source;
+            let is_clone = self.clones.is_clone(now, node, current, source.ip());
+            is_clone.then(|| clones::error_message(node, current, source.ip()))
+        });
+        refusal.map_or(Ok(()), |reason| {
+            log::warn!("{reason}");
+            Err(reason)
+        })
+    }
+
+    fn open(&mut self, now: Time, request: SessionRequest, cx: Context<'_>, out: &mut Vec<Output>) {
+        let (id, node) = (request.id, request.id.node);
+        self.latest_sessions.insert(node, id.number);
+        self.sessions.insert(node, Session::new(&request));
+        self.detector.begin(now, node);
+        self.node_log.record(node, NodeState::Ready, CloseReason::Silent);
+        out.push(Output::Accept(id));
+        let SessionRequest { role, description, feature_level, restarted, .. } = request;
+        if restarted {
+            out.push(Output::Manager(ManagerInput::NodeRestarted { node }));
+        }
+        out.push(Output::Manager(ManagerInput::WorkerJoined { node, description, feature_level }));
+        // Always send the roots and keys: the node may have stopped before it persisted them.
+        let trust = cx.trust.into_iter().flat_map(trust_updates);
+        let managers = SessionUpdate::Managers(cx.managers.to_vec());
+        let states = self.sent_states.iter().map(|(node, state)| (*node, *state));
+        let states = (role == Role::Manager).then(|| SessionUpdate::States(states.collect()));
+        out.extend(trust.chain([managers]).chain(states).map(|update| Output::Send(id, update)));
+        self.reconcile_session(now, node, cx, out);
+    }
+
+    fn close(&mut self, id: SessionId, reason: CloseReason, out: &mut Vec<Output>) {
+        let node = id.node;
+        if self.latest_sessions.get(&node) != Some(&id.number) {
+            return;
+        }
+        // Apply the node's close reason even if the session was dropped before it arrived.
+        self.detector.end(node, reason);
+        if self.sessions.remove(&node).is_some() {
+            log::debug!("the session of node {node} ended");
+            out.extend([Output::Close(node), Output::Manager(ManagerInput::WorkerLeft { node })]);
+        }
+    }
+
+    fn session(&mut self, id: SessionId) -> Option<&mut Session> {
+        self.sessions.get_mut(&id.node).filter(|session| session.id == id)
+    }
+
+    /// Records activity in a session and returns it, unless it has been replaced or closed.
+    fn touch(&mut self, now: Time, id: SessionId) -> Option<&mut Session> {
+        let session = self.sessions.get_mut(&id.node).filter(|session| session.id == id)?;
+        self.detector.hear(now, id.node);
+        Some(session)
+    }
+
+    /// Reconciles a node's certificate with its desired role and the current root, and its stored
+    /// address with its session.
+    fn reconcile_session(&mut self, now: Time, id: NodeId, cx: Context<'_>, out: &mut Vec<Output>) {
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(node) = cx.manager.store().node(id) else { return };
+        // A demoted manager keeps its certificate until it has left the Raft group.
+        let is_leaving_raft = node.spec.role == Role::Worker && cx.manager.raft().takes_part(id);
+        if node.spec.role != session.role && !is_leaving_raft {
+            return session.request_new_role(now, out);
+        }
+        // Rate-limited across sessions, since a certificate issued in the same second as the
+        // rotation may also be stale.
+        if cx.trust.is_some_and(|trust| trust.is_stale(&session.certificate))
+            && self.stale_renewals.get(&id).is_none_or(|at| now.since(*at) >= STALE_RENEWAL_INTERVAL)
+        {
+            self.stale_renewals.insert(id, now);
+            out.push(Output::Send(session.id, SessionUpdate::Renew));
+        }
+        session.update_address(node, out);
+    }
+
+    fn update_local_address(&mut self, to: SocketAddr, manager: &Manager, out: &mut Vec<Output>) {
+        let Some(node) = manager.store().node(self.local) else { return };
+        let (address, manager) = (to.ip().to_string(), Some(to.to_string()));
+        if self.updating_local_address || (node.address == address && node.manager == manager) {
+            return;
+        }
+        self.updating_local_address = true;
+        let (id, role, description) = (node.id, node.spec.role, Box::new(node.description.clone()));
+        let command = Command::AddNode { id, description, role, address, manager };
+        out.push(Output::UpdateAddress(SessionId { node: id, number: 0 }, command));
+    }
+
+    /// Updates the failure detector after nodes were added to or removed from the store.
+    fn track_nodes(&mut self, now: Time, cx: Context<'_>, out: &mut Vec<Output>) {
+        let nodes = cx.manager.store().nodes().map(|node| node.id);
+        let nodes: BTreeSet<NodeId> = nodes.filter(|id| *id != self.local).collect();
+        if nodes == self.tracked {
+            return;
+        }
+        for removed in self.tracked.difference(&nodes) {
+            self.detector.forget(*removed);
+            self.sent_states.remove(removed);
+            self.stale_renewals.remove(removed);
+            self.latest_sessions.remove(removed);
+            self.node_log.forget(*removed);
+            self.sessions.remove(removed);
+            out.extend([Output::Close(*removed), Output::NodeRemoved]);
+            log::info!("node {removed} was removed from the swarm");
+        }
+        let heartbeats = (cx.gossip_heartbeats)();
+        for added in nodes.difference(&self.tracked) {
+            // A node unknown to gossip is assumed alive until it is probed.
+            self.detector.watch(now, *added, heartbeats.get(added).copied().unwrap_or(now));
+        }
+        self.tracked = nodes;
+    }
+
+    fn heartbeat_local_worker(&mut self, now: Time, manager: &Manager, out: &mut Vec<Output>) {
+        let alone = is_sole_manager(manager);
+        if self.sole_manager != Some(alone) || (!alone && self.next_heartbeat <= now) {
+            (self.sole_manager, self.next_heartbeat) = (Some(alone), now + PING);
+            out.push(Output::Worker(worker::io::Input::LeaderHeard { at: now, alone }));
+            out.push(Output::Manager(ManagerInput::Heard { node: self.local }));
+        }
+    }
+
+    fn detect_failures(&mut self, now: Time, cx: Context<'_>, out: &mut Vec<Output>) {
+        if self.detector.silent(now).next().is_some() {
+            for (node, at) in (cx.gossip_heartbeats)() {
+                self.detector.gossip_heard(at, node);
+            }
+        }
+        for (node, state) in self.detector.judge(now) {
+            let reason = self.detector.parting(node);
+            self.node_log.record(node, state, reason);
+            out.push(Output::Manager(match reason {
+                CloseReason::GoesDown => ManagerInput::NodeShutDown { node },
+                CloseReason::Silent | CloseReason::Restarts => ManagerInput::Health { node, state },
+            }));
+        }
+    }
+
+    /// Announces this leader to nodes without a session, and probes the unresponsive ones.
+    fn contact_missing_nodes(&mut self, now: Time, manager: &Manager, out: &mut Vec<Output>) {
+        let store = manager.store();
+        if self.next_announcement <= now && self.sessions.len() < self.tracked.len() {
+            self.next_announcement = now + ANNOUNCE_INTERVAL;
+            let missing = self.tracked.iter().filter(|node| !self.sessions.contains_key(node));
+            let missing = missing.filter_map(|node| store.node(*node));
+            out.push(Output::Announce(missing.map(|node| stored_address(node)).collect()));
+        }
+        if self.next_probe > now {
+            return;
+        }
+        for id in self.detector.silent(now) {
+            self.next_probe = now + PING;
+            let Some(node) = store.node(id) else { continue };
+            let session = self.sessions.get(&id).map(|session| session.address.clone());
+            out.push(Output::Probe(id, session.unwrap_or_else(|| stored_address(node))));
+        }
+    }
+
+    /// Sends changed node states to the other managers, which show them to their users.
+    fn send_node_states(&mut self, manager: &Manager, out: &mut Vec<Output>) {
+        if self.sessions.is_empty() {
+            return;
+        }
+        let states = manager.node_states().into_iter();
+        let changed: Vec<(NodeId, NodeState)> =
+            states.filter(|(node, state)| self.sent_states.get(node) != Some(state)).collect();
+        if !changed.is_empty() {
+            self.sent_states.extend(changed.iter().copied());
+            self.broadcast(&SessionUpdate::States(changed), Some(Role::Manager), out);
+        }
+    }
+
+    /// Sends an update to all sessions, or only to those with the given role.
+    fn broadcast(&self, update: &SessionUpdate, only: Option<Role>, out: &mut Vec<Output>) {
+        let sessions = self.sessions.values().filter(|it| only.is_none_or(|role| role == it.role));
+        out.extend(sessions.map(|session| Output::Send(session.id, update.clone())));
+    }
+}
+
+/// Whether the cluster has no other manager, not even one that is being promoted.
+#[must_use]
+pub fn is_sole_manager(manager: &Manager) -> bool {
+    let members = manager.raft().members();
+    members.voters.len() == 1
+        && members.learners.is_empty()
+        && manager.store().nodes().filter(|node| node.spec.role == Role::Manager).count() <= 1
+}
+
+fn trust_updates(record: &TrustRecord) -> [SessionUpdate; 2] {
+    let trust = record.trust();
+    [SessionUpdate::Roots(trust.roots.clone()), SessionUpdate::GossipKeys(trust.gossip_keys.clone())]
+}

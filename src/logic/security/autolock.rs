@@ -1,0 +1,111 @@
+//! Reconciles a manager's on-disk encryption with the unlock key in the store.
+//!
+//! The key is a resource in the store, so each manager learns of a change through its Raft log and
+//! then re-encrypts its files. A manager that was offline keeps using the old key until it receives
+//! the new one.
+
+use crate::base::time::{Span, Time};
+use crate::logic::manager::io::Command;
+use crate::logic::store::Store;
+use crate::model::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
+use crate::model::wire::WireError;
+
+/// Retry delay after the files could not be re-encrypted.
+const RESEAL_RETRY_DELAY: Span = Span::from_secs(10);
+
+/// Retry delay after a new cluster's key could not be stored.
+const PROPOSAL_RETRY_DELAY: Span = Span::from_secs(5);
+
+/// An effect for the caller to perform.
+#[derive(Debug)]
+pub enum Output {
+    /// Encrypt the files with `key`, or decrypt them if there is none. Report the result to
+    /// [`AutolockReconciler::reseal_ended`].
+    Reseal { version: u64, key: Option<UnlockKey> },
+    /// Store a new cluster's key. Report the result to [`AutolockReconciler::proposal_ended`].
+    Propose(Command),
+}
+
+/// The autolock state of one manager.
+#[derive(Debug, Default)]
+pub struct AutolockReconciler {
+    /// The resource version that the files have, or are being given.
+    version: u64,
+    resealing: bool,
+    retry_at: Option<Time>,
+    /// A new cluster's unlock key, until the store has it.
+    initial_key: Option<UnlockKey>,
+    proposed: bool,
+}
+
+impl AutolockReconciler {
+    /// Sets the key that `init --autolock` has generated.
+    pub fn set_initial_key(&mut self, key: Option<UnlockKey>) {
+        self.initial_key = key;
+    }
+
+    /// Returns the next effect, if one is due. `may_propose` is true on a leader whose store has
+    /// the cluster's trust, which is written first.
+    ///
+    /// # Errors
+    /// If the stored key is malformed.
+    pub fn step(
+        &mut self,
+        now: Time,
+        store: &Store,
+        may_propose: bool,
+    ) -> Result<Option<Output>, WireError> {
+        let retry = self.retry_at.take_if(|at| *at <= now).is_some();
+        let Some(resource) = store.resource_named(RESOURCE_KIND, RESOURCE_NAME) else {
+            let is_due = may_propose && !self.proposed && self.retry_at.is_none();
+            let Some(key) = self.initial_key.clone().filter(|_| is_due) else { return Ok(None) };
+            self.proposed = true;
+            return Ok(Some(Output::Propose(set_key(Some(key))?)));
+        };
+        let version = resource.meta.version;
+        if self.resealing || (version == self.version && !retry) {
+            return Ok(None);
+        }
+        let key = Autolock::decode(&resource.payload)?.key;
+        *self = Self { version, resealing: true, ..Self::default() };
+        Ok(Some(Output::Reseal { version, key }))
+    }
+
+    /// When to call [`Self::step`] if the store does not change.
+    #[must_use]
+    pub const fn deadline(&self) -> Option<Time> {
+        self.retry_at
+    }
+
+    /// Handles the result of [`Output::Reseal`].
+    pub fn reseal_ended(&mut self, now: Time, succeeded: bool) {
+        self.resealing = false;
+        self.retry_at = (!succeeded).then(|| now + RESEAL_RETRY_DELAY);
+    }
+
+    /// Handles the result of [`Output::Propose`].
+    pub fn proposal_ended(&mut self, now: Time, committed: bool) {
+        self.proposed = committed;
+        self.retry_at = (!committed).then(|| now + PROPOSAL_RETRY_DELAY);
+    }
+
+    /// Whether a new cluster's key is not yet in the store, or the files are being re-encrypted.
+    #[must_use]
+    pub const fn is_pending(&self) -> bool {
+        self.initial_key.is_some() || self.resealing
+    }
+}
+
+/// The cluster's unlock key, or `None` if autolock is off.
+pub fn stored_key(store: &Store) -> Result<Option<UnlockKey>, WireError> {
+    let Some(resource) = store.resource_named(RESOURCE_KIND, RESOURCE_NAME) else {
+        return Ok(None);
+    };
+    Ok(Autolock::decode(&resource.payload)?.key)
+}
+
+/// The command that sets the unlock key, or turns autolock off.
+pub fn set_key(key: Option<UnlockKey>) -> Result<Command, WireError> {
+    let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
+    Ok(Command::SetResource { kind, name, payload: Autolock { key }.encode()? })
+}

@@ -1,0 +1,6 @@
+//! Decisions about node identity and keys. Cryptography and files are in `host`.
+
+pub mod admission;
+pub mod autolock;
+pub mod rotation;
+pub mod trust;
