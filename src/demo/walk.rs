@@ -60,7 +60,7 @@ struct Walk<'a> {
 impl Walk<'_> {
     fn form(&self) -> Result<()> {
         say(
-            "# Three hosts, pi-1 to pi-3, share one switch. pi-1 creates a swarm and the others join.\n",
+            "# Three hosts share one switch. pi-1 creates a swarm; pi-2 and pi-3 join it.\n",
         )?;
         let first = Machines::address(1).to_string();
         self.run(1, &["init", "--advertise-addr", &first])?;
@@ -180,7 +180,7 @@ impl Walk<'_> {
             Ok(all.lines().filter(|line| *line == "Leader" || *line == "Reachable").count() == 3)
         })?;
         say(
-            "\n# kill -9 the leader's daemon on pi-1. Its containers keep running; a new leader is elected.\n",
+            "\n# kill -9 the leader's daemon on pi-1. Its containers survive; a new leader is elected.\n",
         )?;
         self.machines.end(1, Signal::SIGKILL)?;
         let begun = Instant::now();
@@ -198,9 +198,9 @@ impl Walk<'_> {
         say(&format!(
             "
 The demo nodes are still running.
-  explore:  export SKEP_HOST={socket}
+  use the CLI:  export SKEP_HOST={socket}
                 skep node ls; skep service ps website; skep service logs website
-  send a GET:  ip netns exec {name}-switch curl http://{address}/
+  try the app:  ip netns exec {name}-switch curl http://{address}/
   stop them:    skep demo --name {name} --clean
 ",
             socket = self.machines.socket(1),

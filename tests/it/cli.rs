@@ -119,7 +119,7 @@ fn missing_daemon_error_has_a_hint() {
         &["-H", "unix:///nonexistent/skep.sock", "service", "ls"],
         &expect![[r#"
             [stderr] Cannot connect to the skep daemon at unix:///nonexistent/skep.sock. Is the daemon running?
-            [stderr] Start it and make this machine a swarm with 'sudo skep init', or name another socket with -H or SKEP_HOST.
+            [stderr] Start it and create a swarm with 'sudo skep init', or name another socket with -H or SKEP_HOST.
             [rc=1]
         "#]],
     );
@@ -136,11 +136,11 @@ fn missing_daemon_error_has_a_hint() {
 fn malformed_responses_are_errors() {
     for (bytes, expected) in [
         (&b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n[]"[..], "unexpected end of file"),
-        (b"what?\r\n\r\n", "cannot be read: invalid HTTP version"),
-        (b"", "cannot be read: the connection was closed"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnope", "is not JSON"),
+        (b"what?\r\n\r\n", ": invalid HTTP version"),
+        (b"", ": the connection was closed"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnope", "is not valid JSON"),
         (b"HTTP/1.1 500 X\r\nContent-Length: 5\r\n\r\noops\n", "Error response from daemon: oops"),
-        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n", "bad chunk"),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n", "invalid chunk"),
     ] {
         let mock = Mock::start(vec![("/services", Answer::Raw(bytes.to_vec()))]);
         let text = mock.run(&["service", "ls"]);
@@ -172,7 +172,7 @@ fn init_and_leave() {
 
         To add a manager to this swarm, run 'skep join-token manager' and follow the instructions.
 
-        To run a first service, which answers on port 80 of this machine:
+        To run a first service, published on port 80 of this host:
 
             skep service create --name website --publish 80:80 skep/hello
 

@@ -34,18 +34,18 @@ fn demo_completes_and_cleans_up() {
     assert!(done, "{said}\n{error}");
     for part in [
         "This node joined a swarm as a worker.",
-        "http://10.9.0.3/ says: Hello from ",
+        "http://10.9.0.3/ responds: Hello from ",
         "converged",
         "Creating secret shop_password.v2\nUpdating service shop_db",
         "Service shop_web is up to date",
-        "is seen as down after",
-        "(taken after ",
-        "The machines are running.",
+        "is marked down after",
+        "(accepted after ",
+        "The demo nodes are still running.",
     ] {
         assert!(said.contains(part), "{part} is missing in:\n{said}");
     }
     let (again, _, error) = demo(&name, false);
-    assert!(!again && error.contains("is there already"), "{error}");
+    assert!(!again && error.contains("already exists"), "{error}");
     drop(cleaned);
     for left in [format!("/run/{name}"), format!("/var/lib/{name}"), format!("/run/netns/{name}-1")]
     {

@@ -187,7 +187,7 @@ fn uninstall_warns_of_data_loss_and_keeps_a_shared_binary() {
     other.program.clone_from(&program);
     other.start_daemon();
     let gone = run(&node, &program, &["uninstall", "--force"], &data);
-    assert!(gone.code == 0 && gone.out.contains("another one is started from it"), "{gone:?}");
+    assert!(gone.code == 0 && gone.out.contains("another daemon uses it"), "{gone:?}");
     assert!(program.exists() && !data.exists() && !node.exec_root().exists());
     other.ok(&["info"]);
 }

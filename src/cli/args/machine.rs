@@ -11,7 +11,7 @@ pub struct Check {
     pub data_root: Option<String>,
 }
 
-/// Replace the skep binary on this host without interrupting containers or connections
+/// Replace this host's skep binary without interrupting containers or connections
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "upgrade", note = "[FILE]")]
 pub struct Upgrade {

@@ -37,7 +37,7 @@ pub enum RuntimeError {
         minimum: &'static str,
     },
     /// A subprocess timed out and was killed.
-    #[error("{what} did not end within {} s and was killed", .limit.as_secs())]
+    #[error("{what} did not exit within {} s and was killed", .limit.as_secs())]
     Late { what: String, limit: Duration },
     /// runc failed with this message.
     #[error("{0}")]

@@ -80,7 +80,7 @@ fn missing_or_used_network_is_reported() {
     let asked = mock.run(&["network", "prune"]);
     assert!(asked.starts_with("WARNING! This will remove all custom networks not used"), "{asked}");
     expect![[r#"
-        [stderr] skep: 'skep network connect' is a command of Docker that skep does not have yet
+        [stderr] skep: 'skep network connect' is a Docker command that skep does not support yet
         [rc=1]
     "#]]
     .assert_eq(&mock.run(&["network", "connect", "a", "b"]));

@@ -133,7 +133,7 @@ fn swarm_initialized_offline_can_be_joined_later() {
     must(first.command("ip").args(["link", "del", "eth0"]));
     let said = first.ok(&["init"]);
     assert!(
-        said.contains("This machine has no network yet") && !said.contains("--token"),
+        said.contains("This host has no network address yet") && !said.contains("--token"),
         "{said}"
     );
     first.ok(&["service", "create", "-d", "--name", "web", "--publish", "80:80", "skep/hello"]);

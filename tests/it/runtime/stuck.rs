@@ -145,7 +145,7 @@ fn a_runc_that_takes_too_long_is_killed() {
         let begun = Instant::now();
         let made = world.runtime().create(task(1)).and_then(|()| world.runtime().start(task(1)));
         let text = made.unwrap_err().full_text();
-        assert_eq!(text, format!("runc {word} did not end within {seconds} s and was killed"));
+        assert_eq!(text, format!("runc {word} did not exit within {seconds} s and was killed"));
         time_budget(begun.elapsed(), Duration::from_secs(20));
         until("the exit", || world.hanging().is_empty());
         world.hang_runc(word, false);
@@ -174,7 +174,7 @@ fn removal_does_not_wait_for_a_hung_runc() {
             time_budget(begun.elapsed(), Duration::from_secs(5));
             until("the exit", || world.hanging().is_empty());
             let error = made.join().unwrap().unwrap_err().full_text();
-            assert!(!error.contains("did not end within"), "the removal waited: {error}");
+            assert!(!error.contains("did not exit within"), "the removal waited: {error}");
         });
         world.hang_runc(word, false);
         world.runtime().remove(task(1)).unwrap();
